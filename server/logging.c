@@ -206,9 +206,8 @@ void logging_reply(struct server *s, const struct reply *reply)
 
 void logging_part_taken(const struct server *s, const struct part *part)
 {
-    log_warn(s->log, LOG_GROUP_CORE, "deleted a part of a job to free its memory",
-             LOG_TEXT("job", part->job->name), LOG_TEXT("part", part->name),
-             LOG_TEXT("reason", part->taken_for));
+    log_warn(s->log, LOG_GROUP_CORE, "deleted a part of a job", LOG_TEXT("job", part->job->name),
+             LOG_TEXT("part", part->name), LOG_TEXT("reason", part->taken_for));
 }
 
 void logging_round(const struct server *s, const struct round *round)

@@ -8,8 +8,10 @@ gradfold_layer(elastic
         export.c
         failover.c
         fingerprints.c
+        finite.c
         folder_reading.c
         folder_writing.c
+        gradient_stream.c
         health_checks.c
         import.c
         joining.c
@@ -25,6 +27,7 @@ gradfold_layer(elastic
         recovery.c
         result.c
         server_list.c
+        shared_sums.c
         state_difference.c
         step.c
         times.c

@@ -27,16 +27,17 @@ static struct server_view *add_server(struct loop_job *job, size_t name)
     gf_error error;
     if (servers->n == SERVERS_MAX)
         return NULL;
-    gf_code code = client_copy_link(job->client, job->given, name, &server.control, &error);
-    if (code == GF_OK)
-        code = client_copy_link(job->client, job->given, name, &server.data, &error);
+    gf_code code = client_copy_link(job->client, job->given, name, 0, &server.control, &error);
+    for (unsigned i = 0; i <= job->n_io_threads && code == GF_OK; i++)
+        code = client_copy_link(job->client, job->given, name, i, &server.data[i], &error);
     if (code != GF_OK) {
         loop_fail_with(job, &error);
         return NULL;
     }
     server.control->lossless = LINK_LOSSLESS_OFF;
     if (job->spec.has_rounding) /* rounding saves bytes only because the result compresses well */
-        server.data->lossless = LINK_LOSSLESS_ALWAYS;
+        data_link_each (link, job, &server)
+            (*link)->lossless = LINK_LOSSLESS_ALWAYS;
     servers->all[servers->n] = server;
     return &servers->all[servers->n++];
 }
@@ -78,13 +79,13 @@ static void add_address(struct loop_job *job, size_t name, const char *ip)
     if (entry == NULL)
         return;
     gf_op_free(entry->check.op);
-    *entry = (struct server_view){.control = entry->control,
-                                  .data = entry->data,
-                                  .name = name,
-                                  .is_listed = true,
-                                  .used_run = entry->used_run};
+    const struct server_view before = *entry;
+    *entry = (struct server_view){
+        .control = before.control, .name = name, .is_listed = true, .used_run = before.used_run};
+    memcpy(entry->data, before.data, sizeof entry->data);
     pin_link(job, entry->control, job->given->links[name].text, ip);
-    pin_link(job, entry->data, job->given->links[name].text, ip);
+    data_link_each (link, job, entry)
+        pin_link(job, *link, job->given->links[name].text, ip);
 }
 
 /* Marks the known addresses as listed. With `adds`, also adds the unknown ones. */

@@ -29,13 +29,14 @@ void comparison_begin_step(struct comparison *c, const struct step *step)
 }
 
 void comparison_record(struct comparison *c, const struct step *step, uint32_t index,
-                       const void **arrays, uint32_t weight)
+                       const void **arrays, uint32_t weight, const struct fingerprint *begun)
 {
     const unsigned number = fingerprint_number(step->number, step->microbatches, index);
     c->skips = weight == 0 ? c->skips + 1 : 0;
     if (number == NO_FINGERPRINT || weight == 0)
         return;
     c->is_used[number] = true;
+    c->of_worker = *begun;
     if (fingerprint_take(&step->layout, arrays, &c->of_worker))
         arrays[layout_fingerprint(&step->layout, number)] = &c->of_worker;
 }
@@ -107,7 +108,7 @@ static void log_difference(struct loop_job *job, const struct comparison *c, uin
 void comparison_end(struct loop_job *job, struct comparison *c, const struct step *step,
                     const void *const *arrays, uint32_t weight)
 {
-    struct fingerprint own;
+    struct fingerprint own = {0};
     char what[100] = "it has a NaN or an infinity";
     c->is_active = false;
     if (weight == 0) {

@@ -33,9 +33,10 @@ void comparison_init(struct comparison *comparison, bool checks);
 /* Call it after step_begin(). */
 void comparison_begin_step(struct comparison *comparison, const struct step *step);
 
-/* Adds the fingerprint, if one is due, to the arrays of a micro-batch that will be pushed. */
+/* Adds the fingerprint, if one is due, to the arrays of a micro-batch that will be pushed.
+ * begun: the fingerprint of those slices that are added already, or zeros */
 void comparison_record(struct comparison *comparison, const struct step *step, uint32_t index,
-                       const void **arrays, uint32_t weight);
+                       const void **arrays, uint32_t weight, const struct fingerprint *begun);
 
 /* For a step with its mean. Sets `is_active` and `index`, and returns `is_active`. */
 bool comparison_next(struct comparison *comparison, const struct step *step);

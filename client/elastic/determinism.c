@@ -94,14 +94,15 @@ bool determinism_begin_update(gf_loop *loop)
 static bool means_call_for_update(const struct means *means)
 {
     const struct layout *layout = means->layout;
-    const uint64_t bytes = layout->offsets[layout->n_gradients];
-    for (const struct slice *s = layout->slices; s->array < layout->n_gradients; s++)
-        if (fold_find_non_finite((enum dtype)layout->arrays[s->array].dtype,
-                                 (const uint8_t *)means_array(means, s->array) + s->offset,
-                                 s->elements) != FOLD_ALL_FINITE)
+    bool has_value = false;
+    for (const struct slice *s = layout->slices; s->array < layout->n_gradients; s++) {
+        const enum dtype dtype = (enum dtype)layout->arrays[s->array].dtype;
+        const uint8_t *data = (const uint8_t *)means_array(means, s->array) + s->offset;
+        if (fold_find_non_finite(dtype, data, s->elements) != FOLD_ALL_FINITE)
             return false;
-    return bytes > 0 &&
-           (means->data[0] != 0 || memcmp(means->data, means->data + 1, bytes - 1) != 0);
+        has_value |= data[0] != 0 || memcmp(data, data + 1, s->bytes - 1) != 0;
+    }
+    return has_value;
 }
 
 /* Takes the first array with the shape of a gradient for its weights. Returns the name of one if the

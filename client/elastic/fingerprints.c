@@ -42,34 +42,52 @@ unsigned fingerprint_number(uint64_t step, uint32_t microbatches, uint32_t index
     return NO_FINGERPRINT;
 }
 
-/* Takes one element from each of some equal runs of the array. */
-static void sketch_array(const struct layout *layout, size_t index, const void *data,
-                         double *sketch)
+/* Takes one element from each of some equal runs of the array, as far as they are among the n elements
+ * from `first` on. data: of these elements */
+static void sketch_elements(const struct layout *layout, size_t index, const void *data,
+                            uint64_t first, uint64_t n, double *sketch)
 {
     const enum dtype dtype = (enum dtype)layout->arrays[index].dtype;
     uint64_t bytes = 0;
     array_bytes(&layout->arrays[index], &bytes);
     const uint64_t elements = bytes / dtype_size(dtype);
     const uint64_t samples = MIN(elements, MAX(SAMPLES / layout->n_gradients, ARRAY_SAMPLES_MIN));
-    const uint64_t run = samples == 0 ? 0 : elements / samples;
-    for (uint64_t i = 0; i < samples; i++) {
+    if (samples == 0)
+        return;
+    const uint64_t run = elements / samples;
+    for (uint64_t i = first / run; i < samples; i++) {
         const uint64_t draw = mix((uint64_t)index << 32 | (i + 1));
-        const double value = dtype_value(dtype, data, i * run + (run > 1 ? (draw >> 8) % run : 0));
+        const uint64_t element = i * run + (draw >> 8) % run;
+        if (element < first)
+            continue;
+        if (element - first >= n)
+            return;
+        const double value = dtype_value(dtype, data, element - first);
         sketch[(index + i) % SKETCH_WORDS] += draw & 1 ? value : -value;
     }
+}
+
+void fingerprint_add_slice(const struct layout *layout, const struct slice *slice, const void *data,
+                           struct fingerprint *to)
+{
+    const enum dtype dtype = (enum dtype)layout->arrays[slice->array].dtype;
+    const float_mode mode = float_mode_reset();
+    sketch_elements(layout, slice->array, data, slice->offset / dtype_size(dtype), slice->elements,
+                    to->sketch);
+    float_mode_set(mode);
 }
 
 bool fingerprint_take(const struct layout *layout, const void *const *arrays,
                       struct fingerprint *to)
 {
     const float_mode mode = float_mode_reset();
-    *to = (struct fingerprint){.one = 1};
+    to->one = 1;
     if (arrays[layout_loss(layout)] != NULL)
         memcpy(&to->loss, arrays[layout_loss(layout)], sizeof to->loss);
     for (size_t i = 0; i < layout->n_gradients; i++) {
         to->arrays += arrays[i] != NULL;
         if (arrays[i] != NULL)
-            sketch_array(layout, i, arrays[i], to->sketch);
+            sketch_elements(layout, i, arrays[i], 0, UINT64_MAX, to->sketch);
     }
     float_mode_set(mode);
     bool is_finite = isfinite(to->loss);

@@ -27,7 +27,12 @@ uint32_t fingerprint_microbatch(uint64_t step, uint32_t microbatches, unsigned n
 /* The number of the micro-batch's fingerprint, or NO_FINGERPRINT. */
 unsigned fingerprint_number(uint64_t step, uint32_t microbatches, uint32_t index);
 
-/* arrays: see elastic/local_sum.h. Returns false if the fingerprint is not finite. */
+/* Adds the samples of one slice to a fingerprint that began as zeros. Slices must come in their order. */
+void fingerprint_add_slice(const struct layout *layout, const struct slice *slice, const void *data,
+                           struct fingerprint *to);
+
+/* Completes a fingerprint that is zeros, or has got slices. arrays: see elastic/local_sum.h. Returns
+ * false if the fingerprint is not finite. */
 bool fingerprint_take(const struct layout *layout, const void *const *arrays,
                       struct fingerprint *to);
 

@@ -243,11 +243,22 @@ static bool timeout_runs(const struct loop_job *job, const struct server_view *s
     return servers->use == USE_COPYING || servers->use == USE_ENDING;
 }
 
+static bool has_data_link_to_other_process(const struct loop_job *job,
+                                           const struct server_view *server, uint32_t process_id)
+{
+    data_link_each (link, job, server) {
+        const struct link_activity data = call_activity(job->client, *link);
+        if (data.is_connected && data.process_id != process_id)
+            return true;
+    }
+    return false;
+}
+
 /* Returns true if tensors have moved to or from the server. */
 static bool measure_stalls(struct loop_job *job, struct server_view *server, uint32_t waited_ms)
 {
     const struct link_activity control = call_activity(job->client, server->control);
-    const struct link_activity data = call_activity(job->client, server->data);
+    const struct link_activity data = server_data_activity(job, server);
     const bool has_moved = data.progress != 0 && data.progress != server->progress;
     const bool control_waits =
         control.oldest_request != 0 && control.oldest_request == server->oldest_request;
@@ -260,10 +271,10 @@ static bool measure_stalls(struct loop_job *job, struct server_view *server, uin
     server->control_stall_ms =
         control_waits && !has_moved ? server->control_stall_ms + waited_ms : 0;
     server->data_stall_ms = data_waits ? server->data_stall_ms + waited_ms : 0;
-    if (control.is_connected && data.is_connected && control.process_id != data.process_id) {
+    if (control.is_connected && has_data_link_to_other_process(job, server, control.process_id)) {
         /* The address leads to a different server now, but an old connection has survived. */
         call_disconnect(job->client, server->control);
-        call_disconnect(job->client, server->data);
+        server_disconnect_data(job, server);
     }
     if (control.is_refused) /* no process listens, so a timeout would only delay the failover */
         server->state = SERVER_UNRESPONSIVE;
@@ -273,7 +284,7 @@ static bool measure_stalls(struct loop_job *job, struct server_view *server, uin
         server->check.due_ms = 0;
     }
     /* An idle control link does not notice the server's death before its next health check. */
-    if (server->state == SERVER_ANSWERS && data.is_refused && data.oldest_request != 0)
+    if (server->state == SERVER_ANSWERS && data.is_refused)
         server->check.due_ms = MIN(server->check.due_ms, clock_now_ms() + TURN_MS_MIN);
     return has_moved;
 }

@@ -188,6 +188,19 @@ void layout_free(struct layout *layout)
     packed_state_free(&layout->names);
 }
 
+size_t layout_first_slice(const struct layout *layout, size_t array)
+{
+    size_t low = 0, high = layout->n_slices;
+    while (low < high) {
+        const size_t middle = low + (high - low) / 2;
+        if (layout->slices[middle].array < array)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return low;
+}
+
 gf_tensor layout_tensor(const struct layout *layout, size_t index)
 {
     const struct slice *slice = &layout->slices[index];

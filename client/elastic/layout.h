@@ -67,5 +67,8 @@ static inline size_t layout_metrics(const struct layout *layout, uint32_t microb
     return layout_fingerprint(layout, FINGERPRINTS) + microbatch;
 }
 
+/* The first slice of this array or of a later one; n_slices: there is none. */
+size_t layout_first_slice(const struct layout *layout, size_t array);
+
 /* The node of a slice, as a tensor without data. */
 gf_tensor layout_tensor(const struct layout *layout, size_t slice);

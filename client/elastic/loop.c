@@ -11,7 +11,9 @@
 
 #include "elastic/determinism.h"
 #include "elastic/diagnostics.h"
+#include "elastic/finite.h"
 #include "elastic/folder.h"
+#include "elastic/gradient_stream.h"
 #include "elastic/recovery.h"
 #include "elastic/result.h"
 #include "elastic/user_state.h"
@@ -450,55 +452,6 @@ bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index)
     return end_call(loop, has_index);
 }
 
-/* Nothing of the assignment has left the worker yet. */
-static bool check_finite(gf_loop *loop)
-{
-    const struct layout *layout = &loop->work.layout;
-    char what[GF_ERROR_MESSAGE_MAX / 2] = "the loss";
-    uint64_t element = 0;
-    const size_t array = loop->args.non_finite == GF_PROPAGATE
-                             ? layout->n_arrays
-                             : find_non_finite(layout, loop->pushed, &element);
-    if (array == layout->n_arrays)
-        return true;
-    if (array != layout_loss(layout))
-        snprintf(what, sizeof what, "element %" PRIu64 " of '%.100s'", element,
-                 layout->arrays[array].name);
-    return loop_fail(
-        &loop->job, GF_NON_FINITE,
-        "cannot push micro-batch %" PRIu32 " of step %" PRIu64
-        ": %s is NaN or infinite. The job is unharmed. If the program drops such a step itself, as "
-        "GradScaler does, continue the job with non_finite=\"propagate\", `gradfold worker "
-        "--non-finite propagate` or GRADFOLD_NON_FINITE=propagate",
-        loop->index, loop->job.position.step, what);
-}
-
-/* The rounding multiplies by the weight in f32, which can overflow. */
-static bool check_products(gf_loop *loop, uint32_t weight)
-{
-    const struct layout *layout = &loop->work.layout;
-    if (layout->rounding == ROUNDING_OFF || weight <= 1 || loop->args.non_finite == GF_PROPAGATE)
-        return true;
-    for (const struct slice *s = layout->slices; s < layout->slices + layout->n_slices; s++) {
-        const gf_array *array = &layout->arrays[s->array];
-        const uint8_t *data = loop->pushed[s->array];
-        if (s->rounding == ROUNDING_OFF || data == NULL)
-            continue;
-        const struct tensor tensor = {
-            .data = data + s->offset, .dtype = (enum dtype)array->dtype, .weight = weight};
-        if (products_are_finite(&tensor, s->elements))
-            continue;
-        if (!check_finite(loop)) /* a NaN in the gradient itself has its own message */
-            return false;
-        return loop_fail(&loop->job, GF_NON_FINITE,
-                         "cannot push micro-batch %" PRIu32 " of step %" PRIu64
-                         ": with rounding, '%.100s' times its weight must fit float32. The job "
-                         "is unharmed",
-                         loop->index, loop->job.position.step, array->name);
-    }
-    return true;
-}
-
 /* The addition finds a NaN without a pass of its own. That is too late for the last micro-batch of
  * an assignment, whose chunks leave while it is added, and for the determinism check. */
 static bool add_pushed(gf_loop *loop, uint32_t weight)
@@ -508,20 +461,21 @@ static bool add_pushed(gf_loop *loop, uint32_t weight)
         work->n_added + 1 >= work->assignment.microbatches || loop->check.microbatch != CHECK_OVER;
     bool counts = false;
     if (scans_first) {
-        if (!check_finite(loop))
+        if (!finite_check_pushed(loop))
             return false;
     }
-    if (!check_products(loop, weight))
+    if (!finite_check_pushed_products(loop, weight))
         return false;
     if (!determinism_check_push(loop, &counts))
         return false;
     if (!counts) /* the program computes this micro-batch again, and only that push is added */
         return true;
-    comparison_record(&loop->comparison, work, loop->index, loop->pushed, weight);
+    comparison_record(&loop->comparison, work, loop->index, loop->pushed, weight,
+                      &loop->stream.fingerprint);
     if (!step_add(&loop->job, work, loop->pushed, weight))
         return resume_step(loop);
     if (work->sum.has_non_finite)
-        return check_finite(loop);
+        return finite_check_pushed(loop);
     return true;
 }
 
@@ -536,11 +490,8 @@ bool gf_loop_add_metric(gf_loop *loop, const char *name, double value)
     return end_call(loop, !loop_has_failed(loop));
 }
 
-static bool push_microbatch(gf_loop *loop, uint32_t index, const void *const *gradients,
-                            const double *loss, uint32_t weight)
+static bool check_may_push(gf_loop *loop, uint32_t index, uint32_t weight)
 {
-    static const double one = 1;
-    const struct layout *layout = &loop->work.layout;
     if (loop->phase != PHASE_COMPUTING || index != loop->index)
         return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
                          "step %" PRIu64 ": cannot push micro-batch %" PRIu32
@@ -548,7 +499,36 @@ static bool push_microbatch(gf_loop *loop, uint32_t index, const void *const *gr
                          loop->job.position.step, index);
     if (weight > WEIGHT_MAX)
         return loop_fail_in_step(loop, "a weight must be 0 to 2^24");
+    return true;
+}
+
+bool gf_loop_add_pieces(gf_loop *loop, uint32_t index, const gf_piece *pieces, size_t n,
+                        uint32_t weight)
+{
+    if (loop_has_failed(loop))
+        return end_call(loop, false);
+    bool is_ok = check_may_push(loop, index, weight);
+    for (size_t i = 0; is_ok && weight > 0 && i < n; i++)
+        is_ok = gradient_stream_add(loop, &pieces[i], weight);
+    return end_call(loop, is_ok);
+}
+
+static bool push_microbatch(gf_loop *loop, uint32_t index, const void *const *gradients,
+                            const double *loss, uint32_t weight)
+{
+    static const double one = 1;
+    const struct layout *layout = &loop->work.layout;
+    if (!check_may_push(loop, index, weight))
+        return false;
     memset(loop->pushed, 0, layout->n_arrays * sizeof *loop->pushed);
+    if (loop->stream.is_open) {
+        if (gradients != NULL)
+            return loop_fail_in_step(
+                loop, "after pieces, gf_loop_push() takes no gradients. A push that has failed "
+                      "halfway cannot be repeated or skipped. The job is unharmed");
+        if (!gradient_stream_end(loop, weight))
+            return false;
+    }
     for (size_t i = 0; weight > 0 && gradients != NULL && i < layout->n_gradients; i++)
         loop->pushed[i] = gradients[i];
     loop->pushed[layout_loss(layout)] = weight > 0 ? loss : NULL;
@@ -571,10 +551,16 @@ bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients, c
     if (loop_has_failed(loop))
         return end_call(loop, false);
     const bool is_pushed = push_microbatch(loop, index, gradients, loss, weight);
+    gradient_stream_free(&loop->stream);
     return end_call(loop, is_pushed);
 }
 
 /* -- The outcome of a step --------------------------------------------------------------------- */
+
+void gf_loop_set_mean_memory(gf_loop *loop, void *const *means)
+{
+    means_offer_memory(&loop->work.means, means);
+}
 
 bool gf_loop_mean(gf_loop *loop, void *const *means)
 {
@@ -583,8 +569,14 @@ bool gf_loop_mean(gf_loop *loop, void *const *means)
         return false;
     for (size_t i = 0; i < layout->n_gradients; i++) {
         uint64_t bytes = 0;
-        if (array_bytes(&layout->arrays[i], &bytes) && bytes > 0)
-            memcpy(means[i], means_array(&loop->work.means, i), bytes);
+        const void *mean = means_array(&loop->work.means, i);
+        array_bytes(&layout->arrays[i], &bytes);
+        if (bytes > 0 && means[i] != mean)
+            memcpy(means[i], mean, bytes);
+    }
+    if (loop->check.update == CHECK_FIRST_TIME) { /* the repeated update needs the same mean */
+        if (!means_keep_copy(&loop->job, &loop->work.means))
+            return end_call(loop, false);
     }
     loop->has_taken_zeros = loop->work.outcome == STEP_LOST;
     enter_phase(loop, PHASE_UPDATING);

@@ -4,6 +4,8 @@
  *   open.c          opening, releasing and closing a loop
  *   recovery.c      bringing the worker in step with its job: checkpoints, joins and failovers
  *   result.c        the end of a training
+ *   gradient_stream.h   gradients that come in pieces
+ *   finite.h        the refusal of NaNs and infinities
  *   folder.h        the checkpoint folder
  *   determinism.c   the determinism check
  *   diagnostics.c   warnings about a worker's state and speed
@@ -51,6 +53,20 @@ struct determinism_check {
     bool has_contributed;     /* this worker has added a micro-batch, or has begun the run */
 };
 
+/* See elastic/gradient_stream.h. */
+struct gradient_stream {
+    bool is_open; /* the current micro-batch has got a piece */
+    uint32_t weight;
+    size_t n_begun;       /* one more than the gradient of the last piece */
+    size_t slice;         /* that gets the next byte */
+    uint32_t chunk;       /* of the last slice that was added */
+    uint8_t *split_slice; /* the beginning of `slice`, from earlier pieces */
+    uint64_t split_bytes;
+    struct fingerprint fingerprint; /* of the slices that were added */
+    uint8_t *gathered;              /* all gradients, at layout.offsets; NULL: slices are added */
+    const void **arrays;            /* with `gathered`: the gradients that were given */
+};
+
 /* See elastic/folder.h. */
 struct loop_folder {
     struct job_folder files;
@@ -81,6 +97,7 @@ struct gf_loop {
     uint32_t index;             /* of the last micro-batch that the program has got */
     uint64_t computing_from_us; /* when the program got that micro-batch */
     const void **pushed;        /* room for the arrays of a micro-batch */
+    struct gradient_stream stream;
     struct metrics metrics;
 
     /* Recovery. */

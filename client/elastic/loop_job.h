@@ -71,7 +71,8 @@ struct loop_job {
     gf_client *client; /* has the loop's own links; NULL: the loop is disconnected */
     struct server_list *servers; /* see elastic/server_list.h */
     struct link *control;        /* to servers.target, for claims */
-    struct link *data;           /* to servers.target, for tensors */
+    struct link *data;           /* to servers.target, for checkpoints */
+    unsigned n_io_threads;       /* that carry the chunks; 0: those use the link for checkpoints */
     struct placement *placement; /* see elastic/placement.h; NULL: the caller is no worker */
     /* Is called during each wait, and ends it by a failure. NULL: nothing is watched. */
     bool (*watch)(struct loop_job *job);

@@ -6,13 +6,16 @@
 #include "elastic/determinism.h"
 #include "elastic/diagnostics.h"
 #include "elastic/folder.h"
+#include "elastic/gradient_stream.h"
 #include "elastic/joining.h"
 #include "elastic/recovery.h"
 #include "elastic/user_state.h"
 #include "link/report.h"
 
 enum {
-    MICROBATCHES_MAX = 1 << 16
+    MICROBATCHES_MAX = 1 << 16,
+    USUAL_IO_THREADS = 4,
+    IO_THREADS_BYTES_MIN = 16 << 20 /* one thread sends a smaller gradient within 30 ms */
 };
 
 static bool check_arguments(struct loop_job *job, const gf_loop_args *args)
@@ -73,6 +76,24 @@ static void describe_job(const gf_loop *loop, Gradfold__V1__ElasticSpec *spec)
     SET(spec, reduction, (Gradfold__V1__Reduction)loop->args.reduction);
 }
 
+static bool choose_io_threads(struct loop_job *job, const struct layout *layout)
+{
+    const char *text = getenv("GRADFOLD_IO_THREADS");
+    if (text == NULL || text[0] == '\0') {
+        const bool is_large = layout->offsets[layout->n_gradients] >= IO_THREADS_BYTES_MIN;
+        job->n_io_threads = is_large ? USUAL_IO_THREADS : 0;
+        return true;
+    }
+    char *end;
+    const unsigned long number = strtoul(text, &end, 10);
+    if (*end != '\0' || number > LINK_THREADS_MAX)
+        return loop_fail(job, GF_INVALID_ARGUMENT,
+                         "cannot begin an elastic loop: GRADFOLD_IO_THREADS must be 0 to %d",
+                         LINK_THREADS_MAX);
+    job->n_io_threads = (unsigned)number;
+    return true;
+}
+
 static bool loop_init(gf_loop *loop, gf_client *client, const gf_loop_args *args)
 {
     struct loop_job *job = &loop->job;
@@ -87,6 +108,8 @@ static bool loop_init(gf_loop *loop, gf_client *client, const gf_loop_args *args
     if (!check_arguments(job, args))
         return false;
     if (!step_init(job, &loop->work, args))
+        return false;
+    if (!choose_io_threads(job, &loop->work.layout))
         return false;
     if (!placement_init(job, &loop->work.layout))
         return false;
@@ -209,6 +232,7 @@ void gf_loop_close(gf_loop *loop)
     step_free(&loop->work);
     placement_free(&loop->job);
     metrics_free(&loop->metrics);
+    gradient_stream_free(&loop->stream);
     determinism_free(&loop->check);
     packed_state_free(&loop->fetched.packed);
     free((void *)(uintptr_t)loop->args.settings);

@@ -32,12 +32,14 @@ void placement_free(struct loop_job *job)
 
 /* -- Chunks -- */
 
-static struct chunk_place place_on(const struct loop_job *job, size_t shard)
+struct chunk_place placement_of_shard(const struct loop_job *job, size_t shard, unsigned io_thread)
 {
     const struct placement *placement = job->placement;
+    const struct server_view *server =
+        shard == COORDINATOR ? job->servers->target : placement->shards[shard].server;
     return (struct chunk_place){
         .shard = shard,
-        .link = shard == COORDINATOR ? job->data : placement->shards[shard].server->data,
+        .link = server->data[io_thread],
         .part = {.name = shard == COORDINATOR ? NULL : placement->part_name},
         .part_id = placement->shards[shard].part_id};
 }
@@ -46,7 +48,9 @@ struct chunk_place placement_of_chunk(const struct loop_job *job, const struct l
                                       uint32_t chunk)
 {
     const struct placement *placement = job->placement;
-    struct chunk_place place = place_on(job, shard_of_chunk(placement->n_shards, layout, chunk));
+    const unsigned io_thread = job->n_io_threads > 0 ? 1 + chunk % job->n_io_threads : 0;
+    struct chunk_place place =
+        placement_of_shard(job, shard_of_chunk(placement->n_shards, layout, chunk), io_thread);
     place.chunk = chunk / (uint32_t)placement->n_shards +
                   (place.shard == COORDINATOR && placement_is_spread(placement));
     place.first_node = placement->first_nodes[chunk];

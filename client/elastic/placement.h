@@ -54,6 +54,10 @@ static inline size_t shard_of_chunk(size_t n_shards, const struct layout *layout
     return (layout->n_chunks - 1 - chunk) % n_shards; /* the last chunk has the loss */
 }
 
+/* The part of a shard server, without a chunk. io_thread: an index of server_view.data */
+struct chunk_place placement_of_shard(const struct loop_job *job, size_t shard, unsigned io_thread);
+
+/* The I/O threads take the chunks in turn. */
 struct chunk_place placement_of_chunk(const struct loop_job *job, const struct layout *layout,
                                       uint32_t chunk);
 

@@ -14,7 +14,28 @@ void servers_set_target(struct loop_job *job, struct server_view *server)
 {
     job->servers->target = server;
     job->control = server->control;
-    job->data = server->data;
+    job->data = server->data[0];
+}
+
+struct link_activity server_data_activity(const struct loop_job *job,
+                                          const struct server_view *server)
+{
+    struct link_activity all = {.has_only_pulls = true};
+    data_link_each (link, job, server) {
+        const struct link_activity own = call_activity(job->client, *link);
+        all.oldest_request = MAX(all.oldest_request, own.oldest_request);
+        all.has_only_pulls &= own.has_only_pulls;
+        all.is_refused |=
+            own.is_refused && own.oldest_request != 0; /* an idle link never retries */
+        all.progress += own.progress;
+    }
+    return all;
+}
+
+void server_disconnect_data(struct loop_job *job, struct server_view *server)
+{
+    data_link_each (link, job, server)
+        call_disconnect(job->client, *link);
 }
 
 /* A server in a crash loop would break each step. So a restarted server stays out until the job has
@@ -120,8 +141,9 @@ void server_fault(const struct loop_job *job, const struct server_view *server, 
         return;
     }
     call_fault(job->client, server->control, error);
-    if (error->code == GF_OK)
-        call_fault(job->client, server->data, error);
+    data_link_each (link, job, server)
+        if (error->code == GF_OK)
+            call_fault(job->client, *link, error);
     if (error->code != GF_OK)
         return;
     if (server->state == SERVER_ANSWERS && server->has_restarted)

@@ -38,7 +38,8 @@ enum transfer_direction {
 
 /* One address of a server. */
 struct server_view {
-    struct link *control, *data;
+    struct link *control;
+    struct link *data[1 + LINK_THREADS_MAX]; /* for checkpoints, and then one for each I/O thread */
     size_t name;    /* the entry of the user's list that has given the address */
     bool is_listed; /* the last lookup of that name has returned the address */
 
@@ -102,6 +103,17 @@ struct server_list {
 #define server_each(server, servers)                                                          \
     for (struct server_view *server = (servers)->all; server < (servers)->all + (servers)->n; \
          server++)
+
+#define data_link_each(link, job, server)                                                         \
+    for (struct link *const *link = (server)->data; link <= (server)->data + (job)->n_io_threads; \
+         link++)
+
+/* The activity of all data links together. It has only those fields that are about requests, and
+ * `is_refused`. */
+struct link_activity server_data_activity(const struct loop_job *job,
+                                          const struct server_view *server);
+
+void server_disconnect_data(struct loop_job *job, struct server_view *server);
 
 /* Sends all further requests about the job to this server. */
 void servers_set_target(struct loop_job *job, struct server_view *server);

@@ -7,6 +7,7 @@
 #include <sys/param.h>
 #include <unistd.h>
 
+#include "access/environment.h"
 #include "link/clock.h"
 
 enum {
@@ -32,6 +33,7 @@ bool step_init(struct loop_job *job, struct step *step, const gf_loop_args *args
     step->checkpoint_every = args->checkpoint_every;
     const char *cache_mib = getenv("GRADFOLD_MEAN_CACHE_MIB");
     step->cache_bytes = (cache_mib != NULL ? strtoull(cache_mib, NULL, 10) : CACHE_MIB) << 20;
+    step->pushes_alone = is_yes(getenv("GRADFOLD_PUSH_ALONE"));
     step->idle_steps_max = IDLE_STEPS;
     if (!layout_init(job, &step->layout, args->gradients, args->n_gradients,
                      args->has_metrics ? args->microbatches : 0))
@@ -61,6 +63,7 @@ static void forget_assignment(struct step *step)
 {
     gf_op_free(step->begin_marker);
     step->begin_marker = NULL;
+    step->keeps_mean = false;
     step->assignment = (struct assignment){0};
 }
 
@@ -70,25 +73,32 @@ static void drop_assignment(struct step *step)
     forget_assignment(step);
 }
 
+/* A cancelled push may still reach its server, so its shared memory must never change. */
+static void cancel_uploads(struct step *step)
+{
+    uploads_cancel(&step->uploads);
+    drop_assignment(step);
+    shared_sums_drop(&step->shared, &step->sum, &step->uploads);
+}
+
 /* Only a closed connection ends the pulls that wait on a server. */
 void step_cancel(struct loop_job *job, struct step *step)
 {
     bool is_busy[SERVERS_MAX];
     const size_t n_servers = job->servers != NULL ? job->servers->n : 0;
     for (size_t i = 0; i < n_servers; i++)
-        is_busy[i] = call_activity(job->client, job->servers->all[i].data).oldest_request != 0;
+        is_busy[i] = server_data_activity(job, &job->servers->all[i]).oldest_request != 0;
     gf_op_free(step->claim);
     step->claim = NULL;
     step->has_claimed_work = false;
     step->done_us = 0;
     step->stopwatch.is_undisturbed = false;
-    uploads_cancel(&step->uploads);
+    cancel_uploads(step);
     means_cancel(&step->means);
-    drop_assignment(step);
     job->placement->is_in_use = false;
     for (size_t i = 0; i < n_servers; i++)
         if (is_busy[i])
-            call_disconnect(job->client, job->servers->all[i].data);
+            server_disconnect_data(job, &job->servers->all[i]);
 }
 
 void step_free_sums(struct step *step)
@@ -97,12 +107,24 @@ void step_free_sums(struct step *step)
         return;
     uploads_recycle(&step->uploads, &step->sum);
     local_sum_trim(&step->sum);
+    if (!uploads_are_running(&step->uploads))
+        shared_sums_drop(&step->shared, &step->sum, &step->uploads);
 }
 
 void step_lose(struct step *step)
 {
-    memset(step->means.data, 0, step->layout.offsets[step->layout.n_arrays]);
+    for (size_t i = 0; i < step->layout.n_slices; i++)
+        memset(step->means.slices[i].data, 0, step->layout.slices[i].bytes);
     step->outcome = STEP_LOST;
+}
+
+/* If it gets the whole step. A worker that has begun to pull stays with that. And it tries only once
+ * in a step, because pushes of a dead worker would refuse each attempt. */
+static bool may_keep_mean(const struct step *step)
+{
+    const bool is_only_worker = step->n_workers == 1;
+    return is_only_worker && !step->pushes_alone && !step->means.is_pulled &&
+           step->number >= step->keeps_from;
 }
 
 /* -- Claims ------------------------------------------------------------------------------------ */
@@ -199,6 +221,8 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
     SET(&claim, placement, job->placement->id);
     SET(&claim, is_placement_invalid, job->placement->is_invalid);
     SET(&claim, chunks, step->layout.n_chunks);
+    SET(&claim, wants_one_assignment,
+        may_keep_mean(step) || shared_sums_are_scarce(&step->shared, &step->sum));
     job->servers->away_ms = whole_ms(
         MAX(recent_times_usual(&step->microbatch_times), recent_times_usual(&step->pause_times)));
     SET(&claim, presence_ms, servers_presence_ms(job->servers));
@@ -394,11 +418,21 @@ static void forget_old_times(struct step *step)
     step->idle_steps_max *= 2;
 }
 
+static bool receive_means(struct loop_job *job, struct step *step)
+{
+    if (!means_pull(job, &step->means, step->number))
+        return false;
+    return means_wait(job, &step->means);
+}
+
 static bool take_means(struct loop_job *job, struct step *step)
 {
     stopwatch_switch(&step->stopwatch, TIME_SENDING);
-    if (!means_wait(job, &step->means))
-        return false;
+    if (!step->has_kept_mean) {
+        if (!receive_means(job, step))
+            return false;
+    }
+    shared_sums_end_loans(&step->sum);
     job->logged &= ~(unsigned)TOPICS_OF_OUTAGE;
     job->placement->is_in_use = false;
     servers_note_progress(job);
@@ -411,14 +445,19 @@ static bool start_step(struct loop_job *job, struct step *step,
                        const Gradfold__V1__Placement *placement)
 {
     step->outcome = STEP_OPEN;
-    step->is_done = false;
+    step->is_done = step->has_kept_mean = false;
+    if (!means_begin_step(job, &step->means))
+        return false;
     /* Pushes to the old placement would be refused, which would look like a further failure. */
     if (placement == NULL || placement->id != job->placement->id)
-        uploads_cancel(&step->uploads);
+        cancel_uploads(step);
     if (!placement_adopt(job, &step->layout, placement, step->steps_done))
         return false;
-    if (!means_pull(job, &step->means, step->number))
-        return false;
+    if (!may_keep_mean(step)) {
+        shared_sums_prepare(job, &step->shared, &step->sum, &step->uploads);
+        if (!means_pull(job, &step->means, step->number))
+            return false;
+    }
     /* The step has its mean. It still ends only with ORDER_DONE, which waits for its checkpoint. */
     if (step->steps_done > step->number) {
         if (!claim_until_order(job, step))
@@ -491,6 +530,11 @@ bool step_next(struct loop_job *job, struct step *step, uint32_t *index)
                  " of step %" PRIu64 ". This worker computes it now. If it ends, too, look at the "
                  "data of that micro-batch",
                  step->deaths, *index, step->number);
+    step->keeps_mean = may_keep_mean(step) && step->assignment.microbatches == step->microbatches;
+    if (step->keeps_mean)
+        return true;
+    if (!means_pull(job, &step->means, step->number))
+        return false;
     return push_begin_marker_if_due(job, step);
 }
 
@@ -512,13 +556,11 @@ static bool claim_before_push(struct loop_job *job, struct step *step)
     return step->has_claimed_work;
 }
 
-/* Sets the components of the sum to those of one chunk, with the last micro-batch. */
-static bool complete_chunk(struct local_sum *sum, uint32_t chunk, const void *const *arrays,
-                           uint32_t weight, struct component_memory *memory)
+/* A single micro-batch needs no sum. It travels in its own dtype, with its weight as a factor. */
+bool step_copies_microbatch(const struct step *step)
 {
-    if (!local_sum_add(sum, chunk, arrays, weight))
-        return false;
-    return local_sum_take(sum, chunk, memory);
+    return step->assignment.microbatches == 1 && step->layout.rounding == ROUNDING_OFF &&
+           !step->keeps_mean;
 }
 
 /* Adds the last micro-batch of the assignment. Each chunk travels while the next is added. The claim for
@@ -527,9 +569,7 @@ static bool push_assignment(struct loop_job *job, struct step *step, const void 
                             uint32_t weight)
 {
     struct local_sum *sum = &step->sum;
-    /* A single micro-batch needs no sum. It travels in its own dtype, with its weight as a factor. */
-    const bool is_alone =
-        step->assignment.microbatches == 1 && step->layout.rounding == ROUNDING_OFF;
+    const bool is_copy = step_copies_microbatch(step);
     stopwatch_switch(&step->stopwatch, TIME_SENDING);
     struct upload *upload =
         uploads_begin_assignment(job, &step->uploads, step->number, step->assignment);
@@ -542,13 +582,13 @@ static bool push_assignment(struct loop_job *job, struct step *step, const void 
     for (uint32_t chunk = 0; chunk < step->layout.n_chunks; chunk++) {
         struct component_memory *memory = &upload->chunks[chunk];
         bool has_memory;
-        if (is_alone)
+        if (is_copy)
             has_memory = local_sum_copy(sum, chunk, arrays, memory);
         else
-            has_memory = complete_chunk(sum, chunk, arrays, weight, memory);
+            has_memory = local_sum_take(sum, chunk, arrays, weight, memory);
         if (!has_memory)
             return loop_fail_for_memory(job);
-        if (!upload_push_chunk(job, &step->uploads, upload, chunk, sum, is_alone ? weight : 1))
+        if (!upload_push_chunk(job, &step->uploads, upload, chunk, sum, is_copy ? weight : 1))
             return false;
         if (chunk == 0) {
             if (!claim_before_push(job, step))
@@ -557,6 +597,28 @@ static bool push_assignment(struct loop_job *job, struct step *step, const void 
         call_send_now(job->client);
     }
     return true;
+}
+
+/* Adds the last micro-batch of the whole step, and makes the mean. */
+static bool keep_mean(struct loop_job *job, struct step *step, const void *const *arrays,
+                      uint32_t weight)
+{
+    const struct mean_target target = {step->means.slices, (enum reduction)job->spec.reduction,
+                                       step->weights};
+    forget_assignment(step);
+    step->keeps_from = step->number + 1;
+    for (uint32_t chunk = 0; chunk < step->layout.n_chunks; chunk++)
+        if (!local_sum_read(&step->sum, chunk, arrays, weight, &target))
+            return loop_fail_for_memory(job);
+    /* The step is then pushed, so that it fails as with several workers. */
+    if (step->sum.is_out_of_range)
+        return loop_fail_as_loss(job, "a sum is out of the range of its integers");
+    const size_t loss = layout_loss(&step->layout);
+    stopwatch_switch(&step->stopwatch, TIME_SENDING);
+    step->has_kept_mean = uploads_push_kept_step(
+        job, &step->uploads, step->number, step->weights,
+        means_has_array(&step->means, loss) ? means_array(&step->means, loss) : NULL);
+    return step->has_kept_mean;
 }
 
 /* Drops the assignment if the coordinator has fixed other bounds, or has ended the step. */
@@ -570,6 +632,40 @@ static bool wait_for_begin_marker(struct loop_job *job, struct step *step)
         drop_assignment(step);
     else if (code != GF_OK)
         return loop_fail_in_job(job, &error);
+    return true;
+}
+
+static void aim_sum_at_microbatch(struct step *step)
+{
+    step->sum.step = step->number;
+    step->sum.microbatch = step->assignment.first + step->n_added;
+}
+
+bool step_takes_slices(const struct step *step)
+{
+    if (!step_copies_microbatch(step))
+        return true;
+    for (size_t i = 0; i < step->layout.n_gradients; i++) /* copies lie in the pair sums' memory */
+        if (!pair_sum_supports((enum dtype)step->layout.arrays[i].dtype))
+            return false;
+    return true;
+}
+
+bool step_add_slice(struct loop_job *job, struct step *step, uint32_t chunk, size_t slice,
+                    const void *data, uint32_t weight)
+{
+    if (step->assignment.microbatches == 0) /* it was dropped, so the micro-batch is not needed */
+        return true;
+    aim_sum_at_microbatch(step);
+    if (step->sum.pairs[chunk].data == NULL)
+        uploads_recycle(&step->uploads, &step->sum);
+    bool has_memory;
+    if (step_copies_microbatch(step))
+        has_memory = local_sum_copy_slice(&step->sum, chunk, slice, data);
+    else
+        has_memory = local_sum_add_slice(&step->sum, chunk, slice, data, weight);
+    if (!has_memory)
+        return loop_fail_for_memory(job);
     return true;
 }
 
@@ -591,9 +687,11 @@ bool step_add(struct loop_job *job, struct step *step, const void *const *arrays
     }
     if (step->assignment.microbatches == 0) /* it was dropped, so the micro-batch is not needed */
         return true;
-    step->sum.step = step->number;
-    step->sum.microbatch = step->assignment.first + step->n_added;
-    if (++step->n_added == step->assignment.microbatches)
+    aim_sum_at_microbatch(step);
+    const bool is_last = ++step->n_added == step->assignment.microbatches;
+    if (is_last && step->keeps_mean)
+        return keep_mean(job, step, arrays, weight);
+    if (is_last)
         return push_assignment(job, step, arrays, weight);
     uploads_recycle(&step->uploads, &step->sum);
     for (uint32_t chunk = 0; chunk < step->layout.n_chunks; chunk++)

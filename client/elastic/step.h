@@ -7,12 +7,16 @@
  *    also pushes the markers of elastic/placement.h.
  * 4. ORDER_DONE: it waits for the rest of the means.
  *
+ * A job's only worker *keeps* the mean instead: if it has the whole step, it pulls nothing, rounds its
+ * own sum, and tells the servers only that. They then lack the mean, so a worker that joins needs a
+ * checkpoint. From the answer that tells of a second worker on, sums are pushed again.
+ *
  * If the assignment is of no use any more, the answer to a report says so, and it is dropped. Any
  * other fault is a failure, after which elastic/recovery.h begins the step again. */
 #pragma once
 
 #include "elastic/means.h"
-#include "elastic/uploads.h"
+#include "elastic/shared_sums.h"
 
 enum step_outcome {
     STEP_OPEN,
@@ -31,21 +35,26 @@ struct step {
     struct layout layout;
     struct local_sum sum;
     struct uploads uploads;
+    struct shared_sums shared;
     struct means means;
     uint32_t microbatches;
     uint32_t checkpoint_every;
     uint64_t cache_bytes;   /* see the message Claim */
+    bool pushes_alone;      /* the worker never keeps a mean, so that others can replay each step */
     char name[64];          /* of this worker, for people */
     uint64_t planned_steps; /* 0: unknown */
     bool is_finish;         /* the program has ended the training before this step */
 
     uint64_t number;
     enum step_outcome outcome;
-    uint64_t lineage; /* with STEP_HAS_MEAN: the placement that has made the mean */
+    uint64_t lineage;    /* with STEP_HAS_MEAN: the placement that has made the mean */
+    bool has_kept_mean;  /* the servers have accepted that only this worker has the mean */
+    uint64_t keeps_from; /* the first step whose mean the worker has not yet tried to keep */
 
     /* The assignment that the worker computes. */
     struct assignment assignment; /* empty: there is none */
     gf_op *begin_marker;          /* NULL: the assignment is not opened */
+    bool keeps_mean;              /* the assignment is the whole step, and is not pushed */
     uint32_t n_added;
     struct assignment_weights weights;
     uint32_t deaths; /* workers that were lost in micro-batch `fatal` */
@@ -90,6 +99,15 @@ bool step_repeat(struct loop_job *job, struct step *step);
 
 /* Adds the micro-batch of the last index. arrays: see elastic/local_sum.h; all NULL for the weight 0. */
 bool step_add(struct loop_job *job, struct step *step, const void *const *arrays, uint32_t weight);
+
+/* Adds one slice of that micro-batch ahead of step_add(), which then gets NULL for its array.
+ * step_takes_slices() must be true. data: of the slice */
+bool step_add_slice(struct loop_job *job, struct step *step, uint32_t chunk, size_t slice,
+                    const void *data, uint32_t weight);
+bool step_takes_slices(const struct step *step);
+
+/* Is the micro-batch an assignment by itself, which is copied and not added? */
+bool step_copies_microbatch(const struct step *step);
 
 /* Ends all requests, and drops the assignment. The step can then begin again. */
 void step_cancel(struct loop_job *job, struct step *step);

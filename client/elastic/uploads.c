@@ -137,6 +137,7 @@ static bool push_to_place(struct loop_job *job, struct uploads *uploads, struct 
                           struct chunk_place place, const struct local_sum *sum, uint32_t factor)
 {
     Gradfold__V1__PartialSum partial = partial_sum_of(upload->assignment, upload->weights, place);
+    partial.has_is_lent = partial.is_lent = sum != NULL && sum->is_lent;
     SET(&partial, first_mean, job->placement->first_mean);
     SET(&partial, high_components, sum != NULL ? (uint32_t)sum->n_high_components : 0);
     const gf_push_args push = {.part = &place.part,
@@ -170,6 +171,79 @@ static bool push_commit_marker(struct loop_job *job, struct uploads *uploads, st
                                          placement_of_marker(job, uploads->layout, true), NULL, 1);
     call_send_now(job->client);
     return is_pushed;
+}
+
+/* -- A step whose mean the worker keeps -- */
+
+/* A duplicate may be the push of a different worker, which then has this step with its own bits. */
+static bool await_kept_step(struct loop_job *job, size_t shard, gf_op *op)
+{
+    gf_error error;
+    gf_push_result result = {0};
+    const gf_code code = loop_wait(job, GF_OK, op, &error);
+    if (code == GF_OK)
+        push_result(op->push, &result);
+    if (result.verdict == GF_ACCEPTED)
+        return true;
+    if (code == GF_OK || code == GF_ALREADY_EXISTS || code == GF_STALE_ROUND || code == GF_CONFLICT)
+        return loop_fail_as_loss(job, "a different worker has pushed to the step");
+    return placement_fail(job, shard, &error);
+}
+
+/* loss: NULL for a push without a tensor */
+static bool submit_kept_step(struct loop_job *job, size_t shard, uint64_t step,
+                             struct assignment_weights weights, const gf_tensor *loss, gf_op **op)
+{
+    const struct chunk_place place = placement_of_shard(job, shard, 0);
+    weights.with_loss = loss != NULL; /* the tensor is the mean already */
+    Gradfold__V1__PartialSum partial =
+        partial_sum_of((struct assignment){0, job->spec.microbatches}, weights, place);
+    SET(&partial, keeps_mean, true);
+    SET(&partial, first_mean, step);
+    const gf_push_args push = {.job = job->name,
+                               .part = &place.part,
+                               .job_id = place.part_id,
+                               .round = step,
+                               .tensors = loss,
+                               .n_tensors = loss != NULL,
+                               .timeout_ms = GF_NO_TIMEOUT};
+    const struct push_options options = {.link = place.link, .partial_sum = &partial};
+    gf_error error;
+    if (call_push(job->client, &push, options, op, &error) != GF_OK)
+        return loop_fail_with(job, &error);
+    return true;
+}
+
+/* Pushes to the shard servers from `begin` to before `end`, in parallel. */
+static bool push_kept_step_to(struct loop_job *job, size_t begin, size_t end, uint64_t step,
+                              struct assignment_weights weights, const gf_tensor *loss)
+{
+    gf_op *ops[SERVERS_MAX] = {NULL};
+    bool is_ok = true;
+    for (size_t i = begin; is_ok && i < end; i++)
+        is_ok = submit_kept_step(job, i, step, weights, loss, &ops[i]);
+    for (size_t i = begin; i < end; i++) {
+        if (is_ok)
+            is_ok = await_kept_step(job, i, ops[i]);
+        gf_op_free(ops[i]);
+    }
+    return is_ok;
+}
+
+/* The coordinator comes last, as with a commit marker. It gets the loss for its status reports. */
+bool uploads_push_kept_step(struct loop_job *job, const struct uploads *uploads, uint64_t step,
+                            struct assignment_weights weights, const double *loss)
+{
+    const struct layout *layout = uploads->layout;
+    const uint32_t last_chunk = layout->n_chunks - 1;
+    gf_tensor tensor = layout_tensor(layout, layout_first_slice(layout, layout_loss(layout)));
+    tensor.node = tensor.node - layout->chunk_begins[last_chunk] +
+                  placement_of_chunk(job, layout, last_chunk).first_node;
+    tensor.data = loss;
+    if (!push_kept_step_to(job, COORDINATOR + 1, job->placement->n_shards, step, weights, NULL))
+        return false;
+    return push_kept_step_to(job, COORDINATOR, COORDINATOR + 1, step, weights,
+                             loss != NULL ? &tensor : NULL);
 }
 
 /* -- Answers -- */

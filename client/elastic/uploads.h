@@ -67,6 +67,12 @@ static inline bool upload_is_running(const struct upload *upload)
     return upload->n_ended < upload->n_pushes;
 }
 
+static inline bool uploads_are_running(const struct uploads *uploads)
+{
+    _Static_assert(UPLOADS == 2, "all are named here");
+    return upload_is_running(&uploads->all[0]) || upload_is_running(&uploads->all[1]);
+}
+
 /* Returns the memory of all uploads whose pushes have ended to the sum. */
 void uploads_recycle(struct uploads *uploads, struct local_sum *sum);
 
@@ -85,6 +91,11 @@ bool upload_push_chunk(struct loop_job *job, struct uploads *uploads, struct upl
 /* Pushes the begin marker of an assignment: see elastic/placement.h. */
 bool uploads_push_begin_marker(struct loop_job *job, const struct uploads *uploads, uint64_t step,
                                struct assignment assignment, gf_op **op);
+
+/* Tells all shard servers that the worker keeps the mean of a whole step, and waits. If that succeeds,
+ * no other worker can get a mean of this step from the placement. loss: its mean; NULL: none */
+bool uploads_push_kept_step(struct loop_job *job, const struct uploads *uploads, uint64_t step,
+                            struct assignment_weights weights, const double *loss);
 
 /* Processes the answers that have arrived. */
 bool uploads_collect(struct loop_job *job, struct uploads *uploads);

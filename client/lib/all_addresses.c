@@ -80,7 +80,7 @@ static gf_code link_endpoint(gf_client *all, gf_client *like, const struct endpo
 {
     const struct endpoint *endpoint = &endpoints->list[index];
     struct link *link;
-    const gf_code code = client_copy_link(all, like, endpoint->link, &link, error);
+    const gf_code code = client_copy_link(all, like, endpoint->link, 0, &link, error);
     if (code != GF_OK)
         return code;
     pthread_mutex_lock(&all->lock);

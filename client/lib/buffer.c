@@ -9,13 +9,19 @@
 
 #include "base/mapping.h"
 #include "lib/op.h"
+#include "link/clock.h"
 #include "link/no_inherit.h"
 #include "link/report.h"
 #include "link/request_queue.h"
 
+enum {
+    REFUSAL_MS = 60 * 1000 /* the buffers of dead workers count until their step has ended */
+};
+
 struct gf_buffer {
     gf_client *client; /* NULL after gf_close() */
     struct list entry; /* entry in client.buffers */
+    struct link *link; /* to the server that is asked for the memory */
     uint64_t id;
     uint8_t *data;
     uint64_t bytes;
@@ -90,34 +96,32 @@ static void buffer_dropped(struct request *request)
     buffer_destroy(request->owner);
 }
 
-static gf_code buffer_make_drop(gf_client *client, gf_buffer *buffer, gf_error *error)
+static gf_code buffer_make_drop(gf_buffer *buffer, gf_error *error)
 {
     Gradfold__V1__DropBuffer drop = GRADFOLD__V1__DROP_BUFFER__INIT;
     SET(&drop, buffer, buffer->id);
     buffer->drop.kind = &drop_buffer_kind;
     buffer->drop.ended = buffer_dropped;
     buffer->drop.owner = buffer;
-    request_begin(client->links, &buffer->drop, GF_NO_TIMEOUT);
+    request_begin(buffer->link, &buffer->drop, GF_NO_TIMEOUT);
     return request_pack(&buffer->drop, REQUEST(drop_buffer, DROP_BUFFER, &drop), error);
 }
 
 /* -- Memory ------------------------------------------------------------------------------------ */
 
-/* Can the server make memory that it shares? With several servers, nobody knows yet which one will
- * read the buffer. Hold the lock. */
-static bool buffer_can_be_shared(const gf_client *client)
+/* Hold the lock. */
+static bool link_shares_memory(const struct link *link)
 {
-    const struct link *link = client->links;
-    return client->n_links == 1 && link->state == LINK_READY && link->shared;
+    return link->state == LINK_READY && link->shared;
 }
 
 /* True if the link can share memory now. Records the connection that is asked for it. */
 static bool buffer_can_ask(gf_client *client, gf_buffer *buffer)
 {
     pthread_mutex_lock(&client->lock);
-    bool shares = buffer_can_be_shared(client);
+    bool shares = link_shares_memory(buffer->link);
     if (shares)
-        buffer->epoch = client->links->epoch;
+        buffer->epoch = buffer->link->epoch;
     pthread_mutex_unlock(&client->lock);
     return shares;
 }
@@ -134,7 +138,7 @@ static void buffer_ask(gf_client *client, gf_buffer *buffer, uint32_t timeout_ms
     SET(&add, bytes, buffer->bytes);
     made->request.kind = &add_buffer_kind;
     made->buffer = buffer;
-    request_begin(client->links, &made->request, timeout_ms);
+    request_begin(buffer->link, &made->request, timeout_ms);
     if (request_pack(&made->request, REQUEST(add_buffer, ADD_BUFFER, &add), NULL) != GF_OK) {
         request_free(&made->request);
         return;
@@ -155,8 +159,10 @@ static gf_code buffer_map(gf_buffer *buffer, gf_error *error)
     return GF_OK;
 }
 
-static gf_code buffer_new(gf_client *client, uint64_t bytes, uint32_t timeout_ms,
-                          gf_buffer **buffer, gf_error *error)
+/* reader: the link to the server that will read the buffer. NULL: the handle's only one. With
+ * several servers, nobody knows yet which one that is, so the buffer is ordinary memory. */
+static gf_code buffer_new(gf_client *client, struct link *reader, uint64_t bytes,
+                          uint32_t timeout_ms, gf_buffer **buffer, gf_error *error)
 {
     if (bytes == 0 || bytes > INT64_MAX)
         return report(error, GF_INVALID_ARGUMENT, "a buffer cannot have %" PRIu64 " bytes", bytes);
@@ -164,10 +170,11 @@ static gf_code buffer_new(gf_client *client, uint64_t bytes, uint32_t timeout_ms
     if (made == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a buffer");
     made->client = client;
+    made->link = reader != NULL ? reader : client->links;
     made->bytes = bytes;
     made->id = atomic_fetch_add(&client->last_buffer, 1) + 1;
-    gf_code code = buffer_make_drop(client, made, error);
-    if (code == GF_OK)
+    gf_code code = buffer_make_drop(made, error);
+    if (code == GF_OK && (reader != NULL || client->n_links == 1))
         buffer_ask(client, made, timeout_ms);
     if (code == GF_OK && made->data == NULL)
         code = buffer_map(made, error);
@@ -185,14 +192,38 @@ static gf_code buffer_new(gf_client *client, uint64_t bytes, uint32_t timeout_ms
 
 gf_code gf_buffer_new(gf_client *client, uint64_t bytes, gf_buffer **buffer, gf_error *error)
 {
-    return buffer_new(client, bytes, client->call_timeout_ms, buffer, error);
+    return buffer_new(client, NULL, bytes, client->call_timeout_ms, buffer, error);
+}
+
+bool buffer_may_ask(gf_client *client, const struct link *link)
+{
+    pthread_mutex_lock(&client->lock);
+    const bool may_ask = link_shares_memory(link) && clock_now_ms() >= link->refused_until_ms;
+    pthread_mutex_unlock(&client->lock);
+    return may_ask;
+}
+
+gf_buffer *buffer_new_shared(gf_client *client, struct link *link, uint64_t bytes,
+                             uint32_t timeout_ms)
+{
+    gf_buffer *buffer;
+    if (buffer_new(client, link, bytes, timeout_ms, &buffer, NULL) != GF_OK)
+        return NULL;
+    if (buffer->shared)
+        return buffer;
+    pthread_mutex_lock(&client->lock);
+    link->refused_until_ms = clock_now_ms() + REFUSAL_MS;
+    pthread_mutex_unlock(&client->lock);
+    gf_buffer_free(buffer);
+    return NULL;
 }
 
 gf_buffer *buffer_take_spare(gf_client *client, uint64_t bytes, uint32_t timeout_ms)
 {
     pthread_mutex_lock(&client->lock);
+    const bool has_local_server = client->n_links == 1 && link_shares_memory(client->links);
     const bool can_be_shared =
-        buffer_can_be_shared(client) && !client->overlaps_calls && !client->links->cannot_map;
+        has_local_server && !client->overlaps_calls && !client->links->cannot_map;
     const uint64_t epoch = client->links->epoch;
     pthread_mutex_unlock(&client->lock);
     if (!can_be_shared)
@@ -200,7 +231,7 @@ gf_buffer *buffer_take_spare(gf_client *client, uint64_t bytes, uint32_t timeout
     gf_buffer *buffer = atomic_exchange(&client->spare, NULL);
     if (buffer == NULL || buffer->bytes < bytes || buffer->epoch != epoch) {
         gf_buffer_free(buffer);
-        if (buffer_new(client, bytes, timeout_ms, &buffer, NULL) != GF_OK)
+        if (buffer_new(client, NULL, bytes, timeout_ms, &buffer, NULL) != GF_OK)
             return NULL;
     }
     if (buffer->shared)
@@ -217,7 +248,15 @@ void buffer_keep_spare(gf_client *client, gf_buffer *buffer)
 
 bool buffer_known(const struct link *link, const gf_buffer *buffer)
 {
-    return buffer->shared && buffer->epoch == link->epoch;
+    return buffer->shared && buffer->link == link && buffer->epoch == link->epoch;
+}
+
+bool buffer_is_readable(gf_buffer *buffer, const struct link *link)
+{
+    pthread_mutex_lock(&buffer->client->lock);
+    const bool is_known = buffer_known(link, buffer);
+    pthread_mutex_unlock(&buffer->client->lock);
+    return is_known;
 }
 
 /* Tells the server that the buffer ends. Returns false if buffer_dropped() will free the buffer. */
@@ -226,7 +265,7 @@ static bool buffer_withdraw(gf_client *client, gf_buffer *buffer)
     event_loop_quiesce(client); /* a write may be sending the tensors */
     list_remove(&buffer->entry);
     atomic_fetch_sub(&client->n_buffers, 1);
-    if (!buffer_known(client->links, buffer))
+    if (!buffer_known(buffer->link, buffer))
         return true;
     request_submit(&buffer->drop);
     event_loop_nudge(client);

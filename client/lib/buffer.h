@@ -24,6 +24,16 @@ gf_buffer *buffer_of(gf_client *client, gf_buffer *hint, const void *data, uint6
 gf_buffer *buffer_take_spare(gf_client *client, uint64_t bytes, uint32_t timeout_ms);
 void buffer_keep_spare(gf_client *client, gf_buffer *buffer);
 
+/* Does the connection share memory, and was no buffer refused in the last minute? Do not hold the lock. */
+bool buffer_may_ask(gf_client *client, const struct link *link);
+
+/* Returns a buffer of the server at this link. NULL: there is none. Do not hold the lock. */
+gf_buffer *buffer_new_shared(gf_client *client, struct link *link, uint64_t bytes,
+                             uint32_t timeout_ms);
+
+/* Like buffer_known(). Do not hold the lock. */
+bool buffer_is_readable(gf_buffer *buffer, const struct link *link);
+
 uint64_t buffer_id(const gf_buffer *buffer);
 
 /* Can the server read the buffer? */

@@ -103,7 +103,7 @@ static gf_client *client_new(size_t n, const gf_options *options)
     list_init(&client->buffers);
     list_init(&client->views);
     list_init(&client->known_jobs.list);
-    if (driver_init(&client->driver))
+    if (driver_init(client))
         return client;
     client_free(client);
     return NULL;
@@ -158,8 +158,8 @@ gf_code client_open_empty(const gf_client *like, gf_client **client, gf_error *e
     return code;
 }
 
-gf_code client_copy_link(gf_client *client, gf_client *like, size_t index, struct link **link,
-                         gf_error *error)
+gf_code client_copy_link(gf_client *client, gf_client *like, size_t index, unsigned io_thread,
+                         struct link **link, gf_error *error)
 {
     const struct link *from = &like->links[index];
     pthread_mutex_lock(&like->lock); /* a link can reload its token */
@@ -169,7 +169,9 @@ gf_code client_copy_link(gf_client *client, gf_client *like, size_t index, struc
     options.token = from->token;
     options.token_file = from->token_file;
     *link = &client->links[client->n_links];
-    const gf_code code = client_add_link(client, from->text, &options, error);
+    gf_code code = client_add_link(client, from->text, &options, error);
+    if (code == GF_OK && io_thread > 0)
+        code = io_thread_take_link(client, io_thread, *link, error);
     (*link)->lossless = from->lossless;
     pthread_mutex_unlock(&client->lock);
     pthread_mutex_unlock(&like->lock);

@@ -15,7 +15,8 @@
 #include "link/link.h"
 
 enum {
-    LINKS_MAX = 2 * SERVERS_MAX, /* the elastic loop has two links to each server */
+    /* The elastic loop has two links to each server, and one for each I/O thread. */
+    LINKS_MAX = (2 + LINK_THREADS_MAX) * SERVERS_MAX,
     SHARED_BYTES_MIN = 128 << 10 /* a socket is faster for smaller tensors in ordinary memory */
 };
 
@@ -56,9 +57,10 @@ gf_code client_open(const char *address, const gf_options *options, gf_client **
  * lib/call.h. Several of its links may lead to the same server. */
 gf_code client_open_empty(const gf_client *like, gf_client **client, gf_error *error);
 
-/* Adds a link with the address and the options of like->links[index]. */
-gf_code client_copy_link(gf_client *client, gf_client *like, size_t index, struct link **link,
-                         gf_error *error);
+/* Adds a link with the address and the options of like->links[index].
+ * io_thread: as for io_thread_take_link(); 0: the driver makes the link's turns */
+gf_code client_copy_link(gf_client *client, gf_client *like, size_t index, unsigned io_thread,
+                         struct link **link, gf_error *error);
 
 #define link_each(link, client) \
     for (struct link *link = (client)->links; link < (client)->links + (client)->n_links; link++)

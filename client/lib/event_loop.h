@@ -7,9 +7,12 @@
  *   3. The background thread drives while operations are in flight and no thread waits. It exists
  *      from the first asynchronous operation on.
  *
- * The driver holds the lock, except while it waits in poll(), reads or writes. A thread that ends a
- * request first calls event_loop_quiesce(), which waits for the current read or write, because that
- * may use the caller's memory. */
+ * One thread can encrypt and send only some Gbit/s. So a link can have an *I/O thread* instead,
+ * which alone makes the turns of its links, until the handle is closed.
+ *
+ * These threads hold the lock, except while they wait in poll(), read or write. A thread that ends a
+ * request first calls event_loop_quiesce(), which waits for the current reads and writes, because
+ * those may use the caller's memory. */
 #pragma once
 
 #include <poll.h>
@@ -21,14 +24,32 @@
 
 struct gf_client;
 
+struct link;
+
+enum {
+    LINK_THREADS_MAX = 8
+};
+
+/* Makes the turns of the links whose `poller` is `number`. */
+struct poller {
+    struct gf_client *client;
+    unsigned number; /* 0: the driver's; else that of an I/O thread */
+    bool polling;    /* the thread sleeps in poll(): wake_fd wakes it */
+    int wake_fd;     /* an eventfd */
+    pthread_t thread;
+};
+
 struct driver {
+    struct poller poller;
     bool driving;       /* a thread is the driver at the moment */
-    bool polling;       /* the driver sleeps in poll(): wake_fd wakes it */
-    bool moving;        /* the driver is in a read or a write, without the lock */
+    unsigned moving;    /* threads in a read or a write, without the lock */
     bool news;          /* operations have ended, and waiting threads are not woken yet */
     unsigned waiters;   /* threads in event_loop_until() */
     unsigned quiescing; /* threads in event_loop_quiesce() */
-    int wake_fd;        /* an eventfd that ends the poll() of the driver */
+
+    struct poller io_threads[LINK_THREADS_MAX];
+    unsigned n_io_threads;
+    unsigned yielding; /* I/O threads that wait for the end of event_loop_quiesce() */
 
     bool background_started;
     bool background_stop;
@@ -37,7 +58,7 @@ struct driver {
 };
 
 /* Returns false if there is no descriptor. Call driver_free() in any case. */
-bool driver_init(struct driver *driver);
+bool driver_init(struct gf_client *client);
 void driver_free(struct driver *driver);
 
 /* One turn of n handles with one link each, which only the calling thread uses. Do not hold their
@@ -73,5 +94,10 @@ void event_loop_ended(struct gf_client *client);
 /* Starts the background thread if it does not run. */
 gf_code background_start(struct gf_client *client, gf_error *error);
 
-/* Ends the background thread, if there is one. Do not hold the lock. */
+/* Gives a link without requests to an I/O thread, which is started if it is new. The background
+ * thread must run. number: 1 to one more than the I/O threads so far, and at most LINK_THREADS_MAX */
+gf_code io_thread_take_link(struct gf_client *client, unsigned number, struct link *link,
+                            gf_error *error);
+
+/* Ends the background thread and the I/O threads. Do not hold the lock. */
 void background_stop(struct gf_client *client);

@@ -40,7 +40,7 @@ uint8_t *view_allocate(gf_view *view, uint64_t bytes)
 /* Pages that are only read as zeros need no memory. All views of a client share them. */
 static struct mapping *zeros_new(uint64_t bytes)
 {
-    struct mapping *zeros = malloc(sizeof *zeros);
+    struct mapping *zeros = calloc(1, sizeof *zeros);
     if (zeros == NULL)
         return NULL;
     zeros->bytes = bytes > ZEROS_BYTES_MIN ? bytes : ZEROS_BYTES_MIN;

@@ -91,6 +91,8 @@ struct link {
     bool insecure;       /* never use TLS, and never send the token */
     struct trust *trust; /* checks the server's certificate; NULL: no TLS so far */
 
+    unsigned poller; /* which thread makes the turns: see lib/event_loop.h */
+
     /* The connection. */
     enum link_state state;
     uint64_t epoch; /* number of the connection; buffers and pins belong to one epoch */
@@ -134,10 +136,11 @@ struct link {
     struct list queue;
     struct list awaiting; /* sent requests without an answer, in the order of sending */
     struct heap deadlines;
-    _Atomic uint64_t last_id; /* id of the newest request; chosen without the lock */
-    bool cannot_map;          /* mmap() has failed once, so memory is shared only on request */
-    bool has_urgent_request;  /* the driver must send once more, even if its own wait is over */
-    uint64_t last_order;      /* request.order of the newest submitted request */
+    _Atomic uint64_t last_id;  /* id of the newest request; chosen without the lock */
+    uint64_t refused_until_ms; /* the server has made no buffer, and is not asked again before */
+    bool cannot_map;           /* mmap() has failed once, so memory is shared only on request */
+    bool has_urgent_request;   /* the driver must send once more, even if its own wait is over */
+    uint64_t last_order;       /* request.order of the newest submitted request */
 
     /* Receiving. */
     struct frame_reader reader;

@@ -39,7 +39,7 @@ static struct mapping *mapping_of(int fd, uint64_t bytes, int flags)
     void *data = mmap(NULL, bytes, PROT_READ, flags, fd, 0);
     if (data == MAP_FAILED)
         return NULL;
-    struct mapping *m = malloc(sizeof *m);
+    struct mapping *m = calloc(1, sizeof *m);
     if (m == NULL) {
         munmap(data, bytes);
         return NULL;
@@ -92,6 +92,10 @@ void mapping_unref(struct mapping *mapping)
     if (mapping == NULL || atomic_fetch_sub_explicit(&mapping->refs, 1, memory_order_acq_rel) > 1)
         return;
     munmap((void *)(uintptr_t)mapping->data, mapping->bytes);
+    if (mapping->all_bytes != NULL)
+        atomic_fetch_sub(mapping->all_bytes, mapping->bytes);
+    if (mapping->all_mappings != NULL)
+        atomic_fetch_sub(mapping->all_mappings, 1);
     free(mapping);
 }
 

@@ -16,6 +16,9 @@ struct mapping {
     const unsigned char *data;
     uint64_t bytes;
     atomic_uint refs; /* number of references; any thread can change it */
+    /* Totals from which the last reference subtracts this mapping; NULL: none. */
+    atomic_uint_fast64_t *all_bytes;
+    atomic_size_t *all_mappings;
 };
 
 /* Checks that fd is a memfd of at least `bytes` that cannot shrink. A file that was opened only for

@@ -54,6 +54,12 @@ struct float_kernels {
     float (*encode)(const float *elements, unsigned char *codes, size_t n);
 };
 
+/* What the low halves of a normalized pair sum are like. */
+struct low_counts {
+    size_t values;  /* elements that are not zero */
+    size_t patches; /* elements that do not fit bf16 */
+};
+
 struct kernels {
     const char *name;
     bool uses_fused; /* the kernels of base/fused.h get the first try */
@@ -65,8 +71,9 @@ struct kernels {
      * the first element that is not added. */
     size_t (*add_to_pair_sum)(struct pair_sum *sum, const struct tensor *tensor, size_t from);
 
-    /* pair_sum_normalize() for whole vectors. */
-    bool (*normalize_pairs)(float *high, float *low, size_t n);
+    /* The pass of pair_sum_pack() over n elements, which are whole vectors. Fills `scratch` for
+     * packed_encode_listed(). */
+    struct low_counts (*normalize_pairs)(const struct pair_sum *sum, size_t n, uint32_t *scratch);
 
     /* round_gradient() for one whole block. */
     void (*round_block)(const struct tensor *tensor, int extra_bits, uint32_t counter, float *out);

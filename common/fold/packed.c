@@ -62,25 +62,41 @@ static void write_upper_halves(const float *restrict data, size_t n, uint32_t *r
         out[n / 2] = word_at(data, n - 1) >> 16;
 }
 
-uint32_t packed_encode(float *data, uint64_t elements, uint32_t *scratch)
+/* `scratch` has the words of the halves, and the indices of the patches from word `elements` on. */
+static uint32_t append_patches(float *data, uint64_t elements, uint32_t *scratch, uint64_t halves,
+                               size_t n_patches)
 {
-    uint32_t *indices = scratch + elements;
-    const size_t sparse_max = elements / SPARSE_DIVISOR;
-    size_t n_patches = list_with_bits(data, elements, MAGNITUDE, sparse_max, indices);
-    const uint64_t halves = n_patches > sparse_max ? (elements + 1) / 2 : 0;
-    if (halves > 0)
-        n_patches = list_with_bits(data, elements, LOWER_HALF, halves / PATCH_WORDS, indices);
+    const uint32_t *indices = scratch + elements;
     const uint64_t words = halves + PATCH_WORDS * n_patches;
     if (!packed_size_is_valid(elements, words))
         return 0;
-    if (halves > 0)
-        write_upper_halves(data, elements, scratch);
     for (size_t k = 0; k < n_patches; k++) {
         scratch[halves + PATCH_WORDS * k] = indices[k];
         scratch[halves + PATCH_WORDS * k + 1] = word_at(data, indices[k]);
     }
     memcpy(data, scratch, words * WORD_BYTES);
     return (uint32_t)words;
+}
+
+uint32_t packed_encode(float *data, uint64_t elements, uint32_t *scratch)
+{
+    uint32_t *indices = scratch + elements;
+    const size_t sparse_max = elements / SPARSE_DIVISOR;
+    size_t n_patches = list_with_bits(data, elements, MAGNITUDE, sparse_max, indices);
+    if (n_patches <= sparse_max)
+        return append_patches(data, elements, scratch, 0, n_patches);
+    const uint64_t halves = (elements + 1) / 2;
+    n_patches = list_with_bits(data, elements, LOWER_HALF, halves / PATCH_WORDS, indices);
+    write_upper_halves(data, elements, scratch);
+    return append_patches(data, elements, scratch, halves, n_patches);
+}
+
+uint32_t packed_encode_listed(float *data, uint64_t elements, uint32_t *scratch, size_t n_patches,
+                              size_t n_values)
+{
+    if (n_values <= elements / SPARSE_DIVISOR)
+        return packed_encode(data, elements, scratch);
+    return append_patches(data, elements, scratch, (elements + 1) / 2, n_patches);
 }
 
 /* -- Decoding -- */

@@ -18,6 +18,12 @@ bool packed_size_is_valid(uint64_t elements, uint64_t words);
  * unchanged, if that would save nothing. scratch: room for twice as many words as elements */
 uint32_t packed_encode(float *data, uint64_t elements, uint32_t *scratch);
 
+/* Like packed_encode(), for a caller that has looked at all elements already. `scratch` begins with
+ * their upper halves. From word `elements` on, it lists the n_patches elements with a lower half.
+ * n_values: the elements that are not zero */
+uint32_t packed_encode_listed(float *data, uint64_t elements, uint32_t *scratch, size_t n_patches,
+                              size_t n_values);
+
 /* Writes n elements, from `first` on. elements: of the whole tensor */
 void packed_decode(const struct tensor *tensor, uint64_t elements, uint64_t first, size_t n,
                    uint32_t *out);

@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "fold/kernels.h"
+#include "fold/packed.h"
 
 enum {
     /* An element then has at most 2^11 spills, so each term takes at least 13 of their 230 bits. */
@@ -86,13 +87,20 @@ bool pair_sum_add(struct pair_sum *sum, const struct tensor *tensor, void **reje
     return true;
 }
 
-bool pair_sum_normalize(struct pair_sum *sum)
+bool pair_sum_pack(struct pair_sum *sum, uint32_t *scratch, uint32_t *words)
 {
     const size_t whole = sum->elements - sum->elements % WIDEST_VECTOR;
-    bool has_low = kernels_chosen()->normalize_pairs(sum->high, sum->low, whole);
+    const struct low_counts counts = kernels_chosen()->normalize_pairs(sum, whole, scratch);
+    bool has_low = counts.values > 0;
     for (size_t i = whole; i < sum->elements; i++)
         has_low |= sum->low[i] != 0;
-    return has_low;
+    if (!has_low)
+        return false;
+    if (whole == sum->elements)
+        *words = packed_encode_listed(sum->low, whole, scratch, counts.patches, counts.values);
+    else /* the kernel has not seen the last elements */
+        *words = packed_encode(sum->low, sum->elements, scratch);
+    return true;
 }
 
 void pair_sum_take_spills(struct pair_sum *sum, float *term)

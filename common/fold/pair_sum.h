@@ -36,8 +36,9 @@ bool pair_sum_is_full(const struct pair_sum *sum);
 MUST_USE bool pair_sum_add(struct pair_sum *sum, const struct tensor *tensor, void **rejected);
 
 /* Moves as much as possible from `low` to `high`, so that `low` has few bits. Returns false if `low`
- * is then all zeros. The sum must have a contribution. */
-bool pair_sum_normalize(struct pair_sum *sum);
+ * is then all zeros. Otherwise packs it, and sets *words as packed_encode() does. The sum must have
+ * a contribution, and takes no further one. scratch: as for packed_encode() */
+bool pair_sum_pack(struct pair_sum *sum, uint32_t *scratch, uint32_t *words);
 
 /* Moves spills to a further term. Repeat it until n_spills is 0. */
 void pair_sum_take_spills(struct pair_sum *sum, float *term);

@@ -80,9 +80,41 @@ INLINE size_t add_floats(struct kind kind, struct pair_sum *sum, const struct te
     return i;
 }
 
-static bool normalize_pairs(float *restrict high, float *restrict low, size_t n)
+/* One bit for each element that is not zero. */
+INLINE unsigned nonzero_lanes(words w)
 {
-    words low_bits = {0};
+#if LANES == 8
+    return _mm512_test_epi32_mask((__m512i)w, (__m512i)w);
+#elif LANES == 4
+    return (unsigned)_mm256_movemask_ps((__m256)(w != 0));
+#else
+    unsigned lanes = 0;
+    for (unsigned k = 0; k < FLOATS; k++)
+        lanes |= (unsigned)(w[k] != 0) << k;
+    return lanes;
+#endif
+}
+
+/* Writes first + k for each bit k of `lanes`, and returns their number. `to` has room for FLOATS. */
+INLINE size_t list_lanes(unsigned lanes, uint32_t first, uint32_t *to)
+{
+#if LANES == 8
+    const words indices = (words){0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15} + first;
+    _mm512_storeu_si512(to, _mm512_maskz_compress_epi32((__mmask16)lanes, (__m512i)indices));
+    return (size_t)__builtin_popcount(lanes);
+#else
+    size_t n = 0;
+    for (; lanes != 0; lanes &= lanes - 1)
+        to[n++] = first + (uint32_t)__builtin_ctz(lanes);
+    return n;
+#endif
+}
+
+static struct low_counts normalize_pairs(const struct pair_sum *pairs, size_t n, uint32_t *scratch)
+{
+    float *high = pairs->high, *low = pairs->low;
+    uint32_t *indices = scratch + pairs->elements;
+    struct low_counts counts = {0};
     for (size_t i = 0; i < n; i += FLOATS) {
         const floats a = load_floats(DTYPE_F32, high, i), b = load_floats(DTYPE_F32, low, i);
         floats error;
@@ -92,9 +124,13 @@ static bool normalize_pairs(float *restrict high, float *restrict low, size_t n)
         const words new_low = ((words)error & is_finite) | ((words)b & ~is_finite);
         memcpy(high + i, &new_high, sizeof new_high);
         memcpy(low + i, &new_low, sizeof new_low);
-        low_bits |= new_low;
+        const half_words upper_halves = __builtin_convertvector(new_low >> 16, half_words);
+        memcpy(scratch + i / 2, &upper_halves, sizeof upper_halves);
+        counts.values += (size_t)__builtin_popcount(nonzero_lanes(new_low << 1));
+        counts.patches +=
+            list_lanes(nonzero_lanes(new_low << 16), (uint32_t)i, indices + counts.patches);
     }
-    return any_bit((vu)(low_bits << 1));
+    return counts;
 }
 
 static size_t add_to_pair_sum(struct pair_sum *sum, const struct tensor *tensor, size_t from)

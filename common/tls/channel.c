@@ -61,6 +61,13 @@ struct tls_channel {
     size_t out_at, out_n, out_room;
 };
 
+/* This runs for each record, and to look at an empty queue costs far less than to clear it. */
+static void forget_errors(void)
+{
+    if (ERR_peek_error() != 0)
+        ERR_clear_error();
+}
+
 /* -- The socket, as OpenSSL sees it -- */
 
 static int channel_send(struct tls_channel *c, int flags)
@@ -232,7 +239,7 @@ static ssize_t tls_read(struct stream *s, struct iovec *buffers, size_t n)
                 reason = -EAGAIN;
                 break;
             }
-            ERR_clear_error();
+            forget_errors();
             errno = 0;
             int result = SSL_read_ex(c->ssl, (char *)buffers[i].iov_base + at,
                                      buffers[i].iov_len - at, &got);
@@ -306,7 +313,7 @@ static ssize_t tls_write(struct stream *s, struct iovec *buffers, size_t n, int 
         while (c->out_n < OUT_BYTES && run.i < run.n) {
             size_t length, written;
             const unsigned char *from = next_record(&run, copy, &length);
-            ERR_clear_error();
+            forget_errors();
             if (length > 0 && SSL_write_ex(c->ssl, from, length, &written) != 1) {
                 c->failure = c->failure != 0 ? c->failure : -EPROTO;
                 return c->failure;
@@ -327,7 +334,7 @@ static ssize_t tls_write(struct stream *s, struct iovec *buffers, size_t n, int 
 static int tls_shut(struct stream *s)
 {
     struct tls_channel *c = s->tls;
-    ERR_clear_error();
+    forget_errors();
     if (c->failure == 0 && (SSL_get_shutdown(c->ssl) & SSL_SENT_SHUTDOWN) == 0)
         SSL_shutdown(c->ssl);
     send_out(s);
@@ -389,7 +396,7 @@ int tls_wrap(struct stream *s, SSL_CTX *context)
 int tls_handshake(struct stream *s, struct error *error)
 {
     struct tls_channel *c = s->tls;
-    ERR_clear_error();
+    forget_errors();
     errno = 0;
     c->dry = false;
     int result = SSL_do_handshake(c->ssl);

@@ -113,6 +113,13 @@ typedef struct gf_loop_args {
     const bool *may_round;
 } gf_loop_args;
 
+/* Consecutive bytes of one gradient. */
+typedef struct gf_piece {
+    size_t gradient;  /* an index of gf_loop_args.gradients */
+    const void *data; /* borrowed for the call */
+    uint64_t bytes;
+} gf_piece;
+
 /* A named number of a step, such as an accuracy. */
 typedef struct gf_metric {
     const char *name;
@@ -132,7 +139,7 @@ typedef struct gf_loop_info {
 typedef struct gf_loop gf_loop;
 
 /* Joins the job and loads its checkpoint into the state, or begins the job with this state.
- * client: borrowed until gf_loop_close(). The loop makes two connections of its own, with the
+ * client: borrowed until gf_loop_close(). The loop makes connections of its own, with the
  * client's address and options. NULL: with those of gf_connect(NULL, NULL). loop: the caller's.
  * GF_ALREADY_EXISTS: the job has different gradients, micro-batches or settings. GF_SHAPE_MISMATCH:
  * the checkpoint does not fit the state. GF_RESOURCE_EXHAUSTED, GF_TOO_LARGE: the job is too large
@@ -161,6 +168,20 @@ GF_API bool gf_loop_add_metric(gf_loop *loop, const char *name, double value);
  * samples; with 0, nothing is added. The weights of a step may add up to 2^32 - 1. */
 GF_API bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients,
                          const double *loss, uint32_t weight);
+
+/* Adds gradients that are never whole in the host's memory, such as those that a GPU copies through
+ * a few pinned buffers. The pieces of all calls for a micro-batch give its gradients in their order,
+ * each from its first byte to its last. A gradient without a piece stands for zeros. gf_loop_push()
+ * must follow, with NULL for `gradients` and the same weight. pieces: borrowed for the call. */
+GF_API bool gf_loop_add_pieces(gf_loop *loop, uint32_t index, const gf_piece *pieces, size_t n,
+                               uint32_t weight);
+
+/* Lets the means of all later steps land in the program's memory, which saves a copy and the memory
+ * of one gradient. The program still calls gf_loop_mean(), with the same pointers. It may use the
+ * memory from then until its next call of gf_loop_next_step(). A second gf_loop_mean() in a step
+ * does not undo the program's changes. means: a pointer for each gradient; the list is copied, and
+ * the memory is borrowed until a step begins with different memory. NULL: the loop's own. */
+GF_API void gf_loop_set_mean_memory(gf_loop *loop, void *const *means);
 
 /* Writes the weighted means of the step's gradients. means: memory for each gradient.
  * In a replay whose mean the server no longer has, writes zeros. The next gf_loop_next_step() then

@@ -150,6 +150,7 @@ static void handle_event(struct core *core, const struct event *event, struct up
         interrupted_keep(core, event->peer, event->now_ms);
         break;
     case EVENT_FOLDED:
+        remove_part_if_spoiled(core, update, event->task->batch);
         folds_on_folded(core, event, update);
         break;
     case EVENT_STORED:

@@ -102,6 +102,8 @@ struct partial_sum {
     /* So many components at the beginning have the factor FOLD_HIGH_FACTOR. */
     uint32_t high_components;
     uint32_t skipped; /* micro-batches with the weight 0 */
+    bool is_lent;    /* the worker leaves its shared memory unchanged until the step has its mean */
+    bool keeps_mean; /* the push stands for a whole step, and has no component but the loss */
 };
 
 /* Names a blob of a checkpoint by its content. */
@@ -263,6 +265,7 @@ struct claim_offer {
     uint32_t file_age_s;
     uint32_t write_ms;
     bool is_leaving;
+    bool wants_one_assignment;
     uint64_t mean_bytes;
     uint64_t cache_bytes;
     uint32_t presence_ms;

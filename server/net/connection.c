@@ -164,10 +164,7 @@ static void body_arrived(struct connection *c, uint64_t n)
 
 static bool fill_staging(struct connection *c)
 {
-    uint64_t room;
-    unsigned char *to = body_room(&c->peer.intake, &room);
-    const unsigned char *from = c->input.at;
-    if (!to) {
+    if (body_is_complete(&c->peer.intake)) {
         if (!connection_keep_body(c, false))
             return false;
         connection_submit(c, &(struct event){.kind = EVENT_BODY_COMPLETE, .peer = &c->peer});
@@ -177,6 +174,9 @@ static bool fill_staging(struct connection *c)
         sharing_copy(c->sharing);
         return !is_copying(c);
     }
+    uint64_t room;
+    unsigned char *to = body_room(&c->peer.intake, &room);
+    const unsigned char *from = c->input.at;
     size_t n = take_body(c, room);
     if (n == 0)
         return false;

@@ -23,6 +23,7 @@
 #include <inttypes.h>
 #include <stdlib.h>
 
+#include "base/mapping.h"
 #include "core/requests/pull.h"
 #include "core/rounds/results.h"
 #include "net/connection.h"
@@ -95,7 +96,8 @@ static enum code make_buffer(struct sharing *s, uint64_t number, uint64_t bytes,
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the server has no memory, or too many files open");
     }
-    buffers_add(&s->buffers, number, mapping);
+    mapping->all_mappings = all_buffers(s);
+    buffers_add(&s->buffers, budget_of(s), number, mapping);
     return CODE_OK;
 }
 
@@ -119,10 +121,8 @@ static enum code add_buffer(struct sharing *s, uint64_t number, uint64_t bytes, 
 
 static enum code drop_buffer(struct sharing *s, uint64_t number, struct error *error)
 {
-    if (buffers_drop(&s->buffers, budget_of(s), number)) {
-        atomic_fetch_sub(all_buffers(s), 1);
+    if (buffers_drop(&s->buffers, number))
         return CODE_OK;
-    }
     return error_set(error, CODE_INVALID_ARGUMENT, "there is no buffer %" PRIu64, number);
 }
 
@@ -205,8 +205,7 @@ void sharing_free(struct sharing *s)
     if (!s)
         return;
     must(!s->copying && s->views.n == 0);
-    atomic_fetch_sub(all_buffers(s), s->buffers.n);
-    buffers_free(&s->buffers, budget_of(s));
+    buffers_free(&s->buffers);
     free(s->views.known);
     free(s);
 }

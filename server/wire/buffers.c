@@ -56,8 +56,9 @@ enum code buffers_reserve(struct buffers *b, struct budget *budget, uint64_t num
     return CODE_OK;
 }
 
-void buffers_add(struct buffers *b, uint64_t number, struct mapping *mapping)
+void buffers_add(struct buffers *b, struct budget *budget, uint64_t number, struct mapping *mapping)
 {
+    mapping->all_bytes = &budget->bytes_used;
     size_t at = buffers_search(b, number);
     must(b->n < b->capacity);
     memmove(&b->list[at + 1], &b->list[at], (b->n - at) * sizeof *b->list);
@@ -71,13 +72,7 @@ struct mapping *buffers_find(const struct buffers *b, uint64_t number)
     return at < b->n && b->list[at].number == number ? b->list[at].mapping : NULL;
 }
 
-static void buffer_release(struct budget *budget, struct mapping *mapping)
-{
-    budget_discharge(budget, mapping->bytes);
-    mapping_unref(mapping);
-}
-
-bool buffers_drop(struct buffers *b, struct budget *budget, uint64_t number)
+bool buffers_drop(struct buffers *b, uint64_t number)
 {
     struct mapping *mapping = buffers_find(b, number);
     if (!mapping)
@@ -85,14 +80,14 @@ bool buffers_drop(struct buffers *b, struct budget *budget, uint64_t number)
     size_t at = buffers_search(b, number);
     b->n--;
     memmove(&b->list[at], &b->list[at + 1], (b->n - at) * sizeof *b->list);
-    buffer_release(budget, mapping);
+    mapping_unref(mapping);
     return true;
 }
 
-void buffers_free(struct buffers *b, struct budget *budget)
+void buffers_free(struct buffers *b)
 {
     for (size_t i = 0; i < b->n; i++)
-        buffer_release(budget, b->list[i].mapping);
+        mapping_unref(b->list[i].mapping);
     free(b->list);
     *b = (struct buffers){0};
 }

@@ -30,14 +30,16 @@ struct buffers {
 MUST_USE enum code buffers_reserve(struct buffers *buffers, struct budget *budget, uint64_t number,
                                    uint64_t bytes, struct error *error);
 
-/* Adds the buffer that was reserved. Takes the mapping. */
-void buffers_add(struct buffers *buffers, uint64_t number, struct mapping *mapping);
+/* Adds the buffer that was reserved. Takes the mapping. The budget gets its bytes back only when it
+ * is unmapped, because a lent push can keep it beyond the buffer and the connection. */
+void buffers_add(struct buffers *buffers, struct budget *budget, uint64_t number,
+                 struct mapping *mapping);
 
 /* The memory of a buffer, borrowed. NULL: there is no such buffer. */
 struct mapping *buffers_find(const struct buffers *buffers, uint64_t number);
 
 /* False: there is no such buffer. */
-MUST_USE bool buffers_drop(struct buffers *buffers, struct budget *budget, uint64_t number);
+MUST_USE bool buffers_drop(struct buffers *buffers, uint64_t number);
 
 /* Drops all buffers. */
-void buffers_free(struct buffers *buffers, struct budget *budget);
+void buffers_free(struct buffers *buffers);

@@ -171,9 +171,14 @@ static void decode_partial_sum(const Gradfold__V1__PartialSum *from, struct push
 {
     to->has_partial_sum = true;
     to->first_mean = from->first_mean;
-    to->sequence = partial_sum_sequence(from->microbatches, from->chunk);
-    to->partial =
-        (struct partial_sum){from->weight, from->loss_weight, from->high_components, from->skipped};
+    to->sequence =
+        partial_sum_sequence(from->microbatches, from->keeps_mean ? ALL_CHUNKS : from->chunk);
+    to->partial = (struct partial_sum){.weight = from->weight,
+                                       .loss_weight = from->loss_weight,
+                                       .high_components = from->high_components,
+                                       .skipped = from->skipped,
+                                       .is_lent = from->is_lent,
+                                       .keeps_mean = from->keeps_mean};
 }
 
 static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *message,
@@ -311,6 +316,7 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
         .file_age_s = from->file_age_s,
         .write_ms = from->write_ms,
         .is_leaving = from->is_leaving,
+        .wants_one_assignment = from->wants_one_assignment,
         .mean_bytes = from->mean_bytes,
         .cache_bytes = from->cache_bytes,
         .servers = from->servers,

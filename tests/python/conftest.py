@@ -48,5 +48,11 @@ def client(address):
 
 
 @pytest.fixture
+def pushes_alone(monkeypatch):
+    """The server gets the means of a job's only worker, so that the next worker replays them."""
+    monkeypatch.setenv("GRADFOLD_PUSH_ALONE", "1")
+
+
+@pytest.fixture
 def name():
     return f"job-{next(numbers)}"

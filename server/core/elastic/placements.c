@@ -36,7 +36,21 @@ bool placement_continues(const struct elastic_job *elastic, struct state_positio
     if (!elastic_job_has_placement(elastic) || position.lineage != lineage || position.step > done)
         return false;
     const bool is_retained = means == NULL || done - position.step <= means->rules.retain_rounds;
-    return position.step >= placement->first_mean && is_retained;
+    const bool needs_kept_mean = means != NULL && position.step < least(means->kept_until, done);
+    return position.step >= placement->first_mean && is_retained && !needs_kept_mean;
+}
+
+/* Otherwise a new worker would take the job back to its checkpoint during each update. Any other
+ * worker of that step is refused the mean, and then no longer wants work. */
+bool placement_continues_worker(const struct worker *worker)
+{
+    const struct elastic_job *elastic = worker->elastic;
+    const struct part *means = elastic_job_gradients(elastic);
+    const bool works_on_placement = (worker->want == WANT_WORK || worker->want == WANT_NOTHING) &&
+                                    worker->placement == elastic->placement.id;
+    if (works_on_placement && means != NULL && means->kept_until == worker->position.step + 1)
+        return true;
+    return placement_continues(elastic, worker->position);
 }
 
 static struct state_position checkpoint_position(const struct elastic_job *elastic)
@@ -68,7 +82,7 @@ bool placement_has_worker(const struct elastic_job *elastic, uint64_t now_ms)
 {
     for (size_t i = 0; i < elastic->n_workers; i++) {
         const struct worker *worker = worker_at(elastic, i);
-        if (is_training(worker, now_ms) && placement_continues(elastic, worker->position))
+        if (is_training(worker, now_ms) && placement_continues_worker(worker))
             return true;
     }
     return false;

@@ -14,6 +14,10 @@
 /* Can a state at this position reach the open step, with the means that the placement has? */
 bool placement_continues(const struct elastic_job *elastic, struct state_position position);
 
+/* Like placement_continues() for the worker's position. Also true for a worker that has kept the
+ * mean of the last step, and is making that update. */
+bool placement_continues_worker(const struct worker *worker);
+
 /* There is a checkpoint, and the placement continues it. */
 bool placement_continues_checkpoint(const struct elastic_job *elastic);
 

@@ -156,7 +156,7 @@ static bool carries_order(const struct core *core, const struct worker *worker)
     if (!is_at_order(worker) || !worker_is_responsive(worker, core->now_ms))
         return false;
     /* After a failover, the ordered step may never get a mean. */
-    if (worker_has_position(worker) && !placement_continues(elastic, save->position))
+    if (worker_has_position(worker) && !placement_continues_worker(worker))
         return false;
     /* If all workers with the uploaded state have ended, that state may be what has ended them. */
     if (is_uploaded(elastic))

@@ -221,6 +221,8 @@ static uint32_t assignment_size(const struct scheduler *d, const struct worker_s
         return 1;
     if (d->saves_traffic) /* on a slow link, a second push costs more than a wrong estimate */
         return count;
+    if (asker->wants_one_assignment)
+        return count;
     const uint64_t push_us = UINT64_C(1000) * asker->push_ms;
     uint64_t size = divided_up(d->microbatches, SMALL_ASSIGNMENTS * n_workers);
     /* A push is free only if it is small, and ends within the next micro-batch. */

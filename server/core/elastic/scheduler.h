@@ -31,14 +31,15 @@ struct worker_status {
     /* The assignments of `step` that it computes or sends. */
     struct assignment assignments[LIMIT_HELD_ASSIGNMENTS];
     unsigned n_assignments;
-    bool is_computing;      /* the worker computes the last of its assignments */
-    uint64_t microbatch_us; /* usual time of a micro-batch; 0: unknown */
-    uint32_t push_ms;       /* usual time for sending the sum of an assignment; 0: unknown */
-    uint64_t mean_bytes;    /* about the size of a gradient */
-    uint64_t heard_ms;      /* when the worker last sent a claim or got an order */
-    uint32_t quiet_ms;      /* the next claim comes so long after heard_ms; 0: unknown */
-    uint64_t ready_ms;      /* when the worker can begin new work */
-    bool is_sending;        /* the worker has pushes without an answer */
+    bool is_computing;         /* the worker computes the last of its assignments */
+    uint64_t microbatch_us;    /* usual time of a micro-batch; 0: unknown */
+    uint32_t push_ms;          /* usual time for sending the sum of an assignment; 0: unknown */
+    uint64_t mean_bytes;       /* about the size of a gradient */
+    bool wants_one_assignment; /* see the message Claim */
+    uint64_t heard_ms;         /* when the worker last sent a claim or got an order */
+    uint32_t quiet_ms;         /* the next claim comes so long after heard_ms; 0: unknown */
+    uint64_t ready_ms;         /* when the worker can begin new work */
+    bool is_sending;           /* the worker has pushes without an answer */
     uint64_t sending_since_ms;
     uint64_t link_free_ms; /* when the worker expects all answers to its pushes */
 };

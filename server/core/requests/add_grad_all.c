@@ -35,11 +35,13 @@
 
 #include "core/requests/checkpoint_push.h"
 #include "core/requests/intake.h"
+#include "core/requests/pull.h"
 #include "core/requests/push_check.h"
 #include "core/requests/reply.h"
 #include "core/rounds/admission.h"
 #include "core/rounds/body.h"
 #include "core/rounds/idempotency_keys.h"
+#include "core/rounds/partial_sums.h"
 #include "core/rounds/pushes.h"
 #include "core/rounds/recording.h"
 #include "core/rounds/round.h"
@@ -99,8 +101,12 @@ static enum code check_complete_push(const struct core *core, const struct intak
 static void add_grad_all(struct core *core, struct update *update, struct peer *peer,
                          struct round *round, struct push *push, uint64_t now_ms)
 {
-    sources_free(push->sources); /* the worker may change that memory now */
-    push->sources = NULL;
+    if (!push->is_lent) { /* the worker may change that memory now */
+        sources_free(push->sources);
+        push->sources = NULL;
+    }
+    if (push->partial.keeps_mean) /* these pulls would get zeros */
+        pull_refuse_all(core, update, round, CODE_NOT_FOUND, MEAN_IS_KEPT);
     const struct idempotency_key *key = round_count_push(round, push);
     bool staged = push->n_terms > 0 && !push->without_body;
     if (is_recorded(core, round->part)) /* else it would be a waste to fill the record */

@@ -371,6 +371,7 @@ static bool update_status(struct core *core, struct worker *worker, const struct
         .microbatch_us = least(claim->microbatch_us, LIMIT_TIME_MS * 1000),
         .push_ms = within_a_day_ms(claim->push_ms),
         .mean_bytes = claim->mean_bytes,
+        .wants_one_assignment = claim->wants_one_assignment,
         .heard_ms = now_ms,
         .quiet_ms = waits ? (uint32_t)most(within_a_day_ms(claim->wait_ms), 1) : worker->quiet_ms,
         .ready_ms = now_ms + (waits ? 0 : worker->busy_ms),

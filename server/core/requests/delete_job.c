@@ -8,6 +8,7 @@
 #include "core/requests/interrupted.h"
 #include "core/requests/pull.h"
 #include "core/requests/workers.h"
+#include "core/rounds/batch.h"
 #include "core/rounds/jobs.h"
 #include "core/rounds/part.h"
 #include "core/rounds/recording.h"
@@ -62,6 +63,19 @@ void remove_part_in_use(struct core *core, struct update *update, struct part *p
 {
     part_refuse_waiting(core, update, part, CODE_NOT_FOUND, why);
     remove_part(core, part);
+}
+
+void remove_part_if_spoiled(struct core *core, struct update *update, const struct batch *batch)
+{
+    struct part *part = batch->round->part;
+    if (!atomic_load(&batch->is_spoiled) || part->deleted)
+        return;
+    part->taken_for =
+        "a partial sum in shared memory has changed after it was accepted. The workers "
+        "repeat the step. If this recurs, a program or the machine damages memory";
+    remove_part_in_use(core, update, part, part->taken_for);
+    part->taken = (struct action){.kind = ACTION_PART_TAKEN, .part = part};
+    list_append(&update->actions, &part->taken.link);
 }
 
 /* The runs of gradient shards end only when a user deletes the job: a worker that abandons its new

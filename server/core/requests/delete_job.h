@@ -23,3 +23,6 @@ void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms);
 
 /* Refuses all requests that wait, and all later ones. */
 void remove_all_requests(struct core *core, struct update *update);
+
+/* Call it before the end of a fold task is handled: see core/rounds/sources.h. */
+void remove_part_if_spoiled(struct core *core, struct update *update, const struct batch *batch);

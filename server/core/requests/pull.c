@@ -13,6 +13,7 @@
 #include "core/requests/reply.h"
 #include "core/rounds/admission.h"
 #include "core/rounds/jobs.h"
+#include "core/rounds/partial_sums.h"
 #include "core/rounds/results.h"
 #include "core/rounds/round.h"
 #include "core/state.h"
@@ -248,6 +249,15 @@ static struct round *asked_round(const struct part *part, const struct pull_offe
         return round_need(part, ask->round, "pull", error);
     struct round *closed = round_newest_closed(part);
     return closed != NULL ? closed : list_entry(part->rounds.next, struct round, link);
+}
+
+/* The sums of such a round are zeros. Earlier means lead to no later state, so they are of no use. */
+static enum code check_has_mean(const struct round *round, struct error *error)
+{
+    if (round->number < round->part->kept_until)
+        return error_set(error, CODE_NOT_FOUND, "cannot pull round %" PRIu64 ": " MEAN_IS_KEPT,
+                         round->number);
+    return CODE_OK;
 }
 
 static enum code check_asked_nodes(const struct part *part, const struct pull_offer *ask,
@@ -492,6 +502,10 @@ void pull_ask(struct core *core, const struct event *event, struct update *updat
     }
     struct round *round = asked_round(part, event->ask, &reply->error);
     if (round == NULL) {
+        reply_send(core, update, &update->action, reply);
+        return;
+    }
+    if (check_has_mean(round, &reply->error) != CODE_OK) {
         reply_send(core, update, &update->action, reply);
         return;
     }

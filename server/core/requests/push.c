@@ -21,7 +21,7 @@
  * The first half of this file is the plain push. take_offer() passes six other cases to the second:
  *
  *   partial sum     offer_partial_sum()    the sum of some micro-batches of an elastic job
- *   shared memory   offer_shared_body()    the body is copied from the client's memory
+ *   shared memory   offer_shared_body()    the body is copied from the client's memory, or is lent
  *   in-place fold   in_place_join()        a body in shared memory is added without a copy
  *   resumed body    offer_resumed_body()   the first bytes came on a connection that was lost
  *   repeat          offer_repeat()         the idempotency key is used, so nothing is added
@@ -488,6 +488,15 @@ static enum code begin_any_intake(struct core *core, struct offer_check *check)
 
 /* -- A body in shared memory, and the in-place fold: see in_place.c -- */
 
+/* Only a copy is scanned for NaNs, compared with a checksum, or stored. See core/rounds/sources.h. */
+static bool may_stay_lent(const struct push *probe)
+{
+    const struct part_rules *rules = &probe->part->rules;
+    const bool needs_copy = rules->non_finite == NON_FINITE_REJECT || probe->digest.has_checksum ||
+                            rules->durability != DURABILITY_MEMORY;
+    return probe->partial.is_lent && !needs_copy && probe->body_bytes > PUSH_INLINE_BYTES;
+}
+
 static enum code offer_shared_body(struct core *core, struct offer_check *check)
 {
     const struct error *error = &check->reply->error;
@@ -496,6 +505,7 @@ static enum code offer_shared_body(struct core *core, struct offer_check *check)
         return error->code;
     if (reserve_round(core, check) != CODE_OK)
         return error->code;
+    check->probe->is_lent = may_stay_lent(check->probe);
     if (begin_any_intake(core, check) != CODE_OK)
         return error->code;
     if (!in_place_join(core, intake, check->event->now_ms))

@@ -60,6 +60,15 @@ static void hash_in_place(const struct batch *batch, const struct fold_item *ite
     }
 }
 
+/* Each block can depend on each byte of a packed tensor, so the whole tensor is hashed. */
+static void check_lent_tensors(struct batch *batch, const struct fold_item *item)
+{
+    const struct tensor_source *sources = batch->sources + (item->terms.tensors - batch->tensors);
+    for (size_t i = 0; i < item->terms.count; i++)
+        if (sources[i].push != NULL && sources_lent_has_changed(sources[i].push, sources[i].index))
+            atomic_store(&batch->is_spoiled, true);
+}
+
 static void measure(const struct batch *batch, struct fold_item *item, uint64_t block,
                     uint64_t blocks)
 {
@@ -97,6 +106,8 @@ static void fold_item_blocks(struct batch *batch, struct fold_item *item, uint64
         block += n;
         blocks -= n;
     }
+    if (batch->sources != NULL && !in_place)
+        check_lent_tensors(batch, item);
 }
 
 void fold_task_run(struct fold_task *task)
@@ -158,9 +169,9 @@ static void count_items(const struct round *round, enum batch_purpose purpose, b
 }
 
 /* The batch and its arrays share one allocation. */
-static struct batch *batch_new(size_t items, size_t tensors, unsigned tasks, bool in_place)
+static struct batch *batch_new(size_t items, size_t tensors, unsigned tasks, bool has_sources)
 {
-    const size_t sources = in_place ? tensors : 0;
+    const size_t sources = has_sources ? tensors : 0;
     struct batch *batch =
         calloc(1, sizeof *batch + items * sizeof *batch->items + tasks * sizeof *batch->tasks +
                       sources * sizeof *batch->sources +
@@ -171,7 +182,7 @@ static struct batch *batch_new(size_t items, size_t tensors, unsigned tasks, boo
     batch->tasks = (void *)(batch->items + items);
     batch->tensors = (void *)(batch->tasks + tasks);
     struct tensor_source *after_tensors = (void *)(batch->tensors + tensors);
-    batch->sources = in_place ? after_tensors : NULL;
+    batch->sources = has_sources ? after_tensors : NULL;
     batch->places = (void *)(after_tensors + sources);
     return batch;
 }
@@ -184,6 +195,9 @@ static struct terms list_staged(struct batch *batch, const struct node *node,
     uint32_t *places = batch->places + (tensors - batch->tensors);
     for (const struct term *t = slot->first; t != NULL; t = t->next) {
         places[n] = t->push->place;
+        if (t->push->is_lent)
+            batch->sources[tensors + n - batch->tensors] =
+                (struct tensor_source){t->push, (uint32_t)(t - t->push->terms)};
         tensors[n++] = term_tensor(t);
         batch->bytes += dtype_array_bytes(t->dtype, node->elements);
     }
@@ -385,8 +399,8 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
         return true;
     if (purpose != BATCH_EARLY && !ensure_results(core, round))
         return false;
-    struct batch *batch =
-        batch_new(items, tensors, core->config.fold_tasks, purpose == BATCH_IN_PLACE);
+    const bool has_sources = purpose == BATCH_IN_PLACE || part_takes_partial_sums(round->part);
+    struct batch *batch = batch_new(items, tensors, core->config.fold_tasks, has_sources);
     if (batch == NULL)
         return false;
     batch->round = round;

@@ -32,7 +32,7 @@ struct fold_task {
     uint64_t blocks;
 };
 
-/* Where a tensor of an in-place fold comes from. */
+/* Where a tensor in shared memory comes from: from a push of an in-place fold, or a lent one. */
 struct tensor_source {
     struct push *push; /* NULL: the tensor is staged */
     uint32_t index;    /* index of the tensor in its push */
@@ -51,14 +51,15 @@ struct batch {
     size_t n_items;
     struct fold_item *items;       /* ascending by node_id, except with BATCH_COMPLETE */
     struct tensor *tensors;        /* the tensors of all items, one item after the other */
-    struct tensor_source *sources; /* one for each tensor; NULL: the fold is not in place */
+    struct tensor_source *sources; /* one for each tensor; NULL: none can be in shared memory */
     uint32_t *places;              /* for each tensor: index of its worker in the round's traces */
     bool measures;                 /* the fold estimates norms */
     uint64_t measured_max;         /* nodes with more tensors add nothing to the norms of workers */
     uint64_t bytes;                /* bytes of all tensors */
     bool is_small;                 /* folding is faster than handing it to another thread */
     struct results *before;        /* the residuals of the round before; NULL: none */
-    atomic_bool failed; /* the sums were not stored, or an in-place fold gave a bad sum */
+    atomic_bool failed;     /* the sums were not stored, or an in-place fold gave a bad sum */
+    atomic_bool is_spoiled; /* a lent tensor has changed, so the sums may be wrong */
     unsigned n_tasks;
     unsigned running;
     struct fold_task *tasks;

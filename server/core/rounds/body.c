@@ -4,6 +4,7 @@
 #include <xxhash.h>
 
 #include "core/rounds/pushes.h"
+#include "core/rounds/sources.h"
 #include "fold/packed.h"
 
 enum {
@@ -14,6 +15,11 @@ const unsigned char *body_staging(const struct intake *intake, uint64_t *bytes)
 {
     *bytes = intake->push->body_bytes;
     return intake->push->body;
+}
+
+bool body_is_complete(const struct intake *intake)
+{
+    return intake->check.received == intake->push->body_bytes;
 }
 
 unsigned char *body_room(const struct intake *intake, uint64_t *room)
@@ -115,12 +121,27 @@ uint64_t body_digest(const struct body_check *check, const struct push *push)
 {
     if (check->xxh3 != NULL)
         return XXH3_64bits_digest(check->xxh3);
+    if (push->is_lent)
+        return atomic_load(&push->in_place_hash);
     return check->hash + body_hash(staged_at(push, check->hashed), check->hashed,
                                    check->received - check->hashed);
 }
 
+static bool hash_next_lent_tensor(struct intake *intake)
+{
+    struct body_check *check = &intake->check;
+    if (check->source == intake->push->n_terms)
+        return false;
+    sources_hash_lent(intake->push, (uint32_t)check->source);
+    check->received += intake->push->sources->tensors[check->source].iov_len;
+    check->source++;
+    return check->source < intake->push->n_terms;
+}
+
 bool body_copy(struct intake *intake)
 {
+    if (intake->push->is_lent)
+        return hash_next_lent_tensor(intake);
     struct body_check *check = &intake->check;
     const struct push *push = intake->push;
     uint64_t room;

@@ -32,7 +32,9 @@ struct body_check {
 /* Returns the staging of the whole body, and sets *bytes to its length. */
 const unsigned char *body_staging(const struct intake *intake, uint64_t *bytes);
 
-/* Returns where the next bytes go, and how many fit. NULL: the body is complete. A repeated push
+bool body_is_complete(const struct intake *intake);
+
+/* For a push that is not lent. Returns where the next bytes go, and how many fit. NULL: the body is complete. A repeated push
  * has little staging, which is used again and again. */
 unsigned char *body_room(const struct intake *intake, uint64_t *room);
 
@@ -43,5 +45,6 @@ void body_received(struct intake *intake, uint64_t n);
  * checksum. */
 uint64_t body_digest(const struct body_check *check, const struct push *push);
 
-/* Copies the next piece of a push with sources. Returns false if the body is complete. */
+/* Copies the next piece of a push with sources, or only hashes it if the push is lent. Returns false
+ * if the body is complete. */
 bool body_copy(struct intake *intake);

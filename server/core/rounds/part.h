@@ -112,7 +112,8 @@ struct part {
     uint32_t *chunk_begins;     /* the first node of each chunk, and then the number of nodes */
     struct placement placement; /* of the mean gradients; owns `servers` */
     uint64_t first_mean;        /* with chunks: the rounds before this one are retired early */
-    uint64_t skipped;           /* micro-batches with the weight 0 that this server has accepted */
+    uint64_t kept_until; /* the step after the last one whose mean a worker has kept; 0: none */
+    uint64_t skipped;    /* micro-batches with the weight 0 that this server has accepted */
 
     /* Memory: see core/rounds/memory.h. */
     struct reservation needs;       /* the reservation with which the part begins */

@@ -38,7 +38,10 @@ enum code partial_sum_check(const struct push *push, struct error *error)
                          "an assignment of %" PRIu32
                          " micro-batches does not fit into a step of %" PRIu32,
                          assignment.microbatches, part->rules.world_size);
-    if (chunk_of_push(push) >= part->n_chunks)
+    if (push->partial.keeps_mean && assignment.microbatches != part->rules.world_size)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "only an assignment of all micro-batches can keep the mean");
+    if (!push->partial.keeps_mean && chunk_of_push(push) >= part->n_chunks)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "there is no chunk %" PRIu32 ": the job has %" PRIu32 " chunks",
                          chunk_of_push(push), part->n_chunks);
@@ -59,7 +62,11 @@ enum code partial_sum_check_node(const struct push *push, uint64_t node, uint32_
 {
     const struct part *part = push->part;
     const uint32_t chunk = chunk_of_push(push);
-    if (node < part->chunk_begins[chunk] || node >= part->chunk_begins[chunk + 1])
+    if (push->partial.keeps_mean && !part->tape.nodes[node].is_loss)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "node %" PRIu64 " has a component, but its worker keeps the mean", node);
+    if (!push->partial.keeps_mean &&
+        (node < part->chunk_begins[chunk] || node >= part->chunk_begins[chunk + 1]))
         return error_set(error, CODE_UNKNOWN_NODE, "node %" PRIu64 " is not in chunk %" PRIu32,
                          node, chunk);
     if ((part->tape.nodes[node].is_loss ? push->partial.loss_weight : push->partial.weight) == 0)
@@ -79,6 +86,12 @@ enum code partial_sums_admit(const struct round *round, const struct push *push,
     const struct assignment assignment = assignment_of_push(push);
     const struct pushed_assignment *known =
         pushed_assignment_find(partial_sums->list, partial_sums->n, assignment);
+    if (push->partial.keeps_mean && known != NULL)
+        return error_set(error, CODE_ALREADY_EXISTS,
+                         "cannot keep the mean of step %" PRIu64 ": it has other pushes",
+                         round->number);
+    if (push->partial.keeps_mean)
+        return CODE_OK;
     const struct chunk_total *total = &partial_sums->chunks[chunk_of_push(push)];
     if (known != NULL && !assignments_equal(known->assignment, assignment))
         return error_set(
@@ -140,17 +153,32 @@ static void complete_chunk(struct round *round, uint32_t chunk)
     }
 }
 
-bool partial_sums_count(struct round *round, const struct push *push)
+static void count_chunk(struct round *round, const struct push *push, uint32_t chunk)
 {
-    const struct assignment assignment = assignment_of_push(push);
-    struct chunk_total *total = &round->partial_sums->chunks[chunk_of_push(push)];
-    total->microbatches += assignment.microbatches;
+    struct chunk_total *total = &round->partial_sums->chunks[chunk];
+    total->microbatches += assignment_of_push(push).microbatches;
     total->weight += push->partial.weight;
     total->loss_weight += push->partial.loss_weight;
     if (total->microbatches == round->part->rules.world_size)
-        complete_chunk(round, chunk_of_push(push));
-    return --partial_sums_need(round->partial_sums, assignment, round->part->n_chunks)
-                 ->missing_chunks == 0;
+        complete_chunk(round, chunk);
+}
+
+bool partial_sums_count(struct round *round, const struct push *push)
+{
+    struct part *part = round->part;
+    struct pushed_assignment *pushed =
+        partial_sums_need(round->partial_sums, assignment_of_push(push), part->n_chunks);
+    if (push->partial.keeps_mean) {
+        for (uint32_t chunk = 0; chunk < part->n_chunks; chunk++)
+            count_chunk(round, push, chunk);
+        pushed->missing_chunks = 0;
+        part->kept_until = round->number + 1;
+        round->traces->skips_norms = true; /* the round's zeros are not the gradient */
+    } else {
+        count_chunk(round, push, chunk_of_push(push));
+        pushed->missing_chunks--;
+    }
+    return pushed->missing_chunks == 0;
 }
 
 const struct pushed_assignment *pushed_assignment_find(const struct pushed_assignment *pushed,

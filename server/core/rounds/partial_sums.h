@@ -6,12 +6,19 @@
  * 2. A chunk that has all micro-batches is complete. Its nodes are divided by the sum of the
  *    weights, and can be pulled while other chunks still arrive.
  * 3. The micro-batches of an assignment that has all chunks are final. So the round closes as any
- *    other. */
+ *    other.
+ *
+ * A job's only worker *keeps* the mean of its step: it sends one push in place of all chunks. That
+ * must be the round's only push, so either the round has the mean, or just that worker has. */
 #pragma once
 
 #include "base/error.h"
 #include "base/must.h"
 #include "core/requests.h"
+
+#define ALL_CHUNKS UINT32_MAX /* the chunk of a push whose worker keeps the mean */
+
+#define MEAN_IS_KEPT "the job's only worker has kept the mean"
 
 struct part;
 struct push;
@@ -68,7 +75,8 @@ static inline bool partial_sum_takes_dtype(const struct node *node, int dtype)
     return dtype == (int)node->dtype || dtype == (int)fold_term_dtype(node->dtype);
 }
 
-/* Checks a valid push against the open round. CODE_ALREADY_EXISTS: it overlaps a different assignment. */
+/* Checks a valid push against the open round. CODE_ALREADY_EXISTS: it overlaps a different
+ * assignment, or keeps the mean of a round that has pushes. */
 MUST_USE enum code partial_sums_admit(const struct round *round, const struct push *push,
                                       struct error *error);
 

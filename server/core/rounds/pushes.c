@@ -7,10 +7,10 @@
 #include "core/rounds/sources.h"
 #include "core/state.h"
 
-/* False: the body is small, and is in the same allocation behind the terms. */
+/* False: the body is lent, or is small and in the same allocation behind the terms. */
 static bool has_buffer(const struct push *push)
 {
-    return push->body_bytes > PUSH_INLINE_BYTES;
+    return push->body_bytes > PUSH_INLINE_BYTES && !push->is_lent;
 }
 
 uint64_t push_cost(const struct push *push)
@@ -59,7 +59,7 @@ bool push_take_staging(struct core *core, struct push *push)
     push->granted = true;
     if (has_buffer(push))
         push->body = memory_take_block(&core->memory, push->body_bytes);
-    return push->body != NULL;
+    return push->body != NULL || push->is_lent;
 }
 
 void push_free_body(struct core *core, struct push *push)

@@ -10,6 +10,7 @@
 struct pinned_sources {
     size_t n;
     struct mapping **mappings; /* one reference per tensor, which keeps its memory mapped */
+    uint64_t *hashes;          /* of a lent push: the XXH3-64 of each tensor when it was accepted */
     struct iovec tensors[];
 };
 
@@ -36,6 +37,7 @@ struct push {
     uint64_t body_bytes;
     uint64_t own_bytes;          /* size of this structure, the terms and a small body */
     bool granted;                /* the push has staging, which is included in part.staged_bytes */
+    bool is_lent;                /* the push has no staging: the fold reads `sources` */
     bool without_body;           /* the body was folded in place, or is only in the store */
     struct kept_scalar *scalars; /* scalars of the offer, until the push is added; NULL: none */
     uint32_t n_scalars;
@@ -55,7 +57,10 @@ static inline uint64_t term_factor(const struct term *term)
 
 static inline struct tensor term_tensor(const struct term *term)
 {
-    return (struct tensor){.data = term->push->body + term->offset,
+    const struct push *push = term->push;
+    const void *data = push->is_lent ? push->sources->tensors[term - push->terms].iov_base
+                                     : push->body + term->offset;
+    return (struct tensor){.data = data,
                            .dtype = term->dtype,
                            .packed_words = term->packed_words,
                            .weight = term_factor(term)};

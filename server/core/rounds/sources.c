@@ -56,11 +56,13 @@ struct pinned_sources *sources_pin(const struct push_offer *offer)
 {
     const size_t n = offer->n_contributions;
     struct pinned_sources *pinned =
-        malloc(sizeof *pinned + n * (sizeof *pinned->tensors + sizeof *pinned->mappings));
+        malloc(sizeof *pinned +
+               n * (sizeof *pinned->tensors + sizeof *pinned->hashes + sizeof *pinned->mappings));
     if (pinned == NULL)
         return NULL;
     pinned->n = n;
-    pinned->mappings = (void *)(pinned->tensors + n);
+    pinned->hashes = (void *)(pinned->tensors + n);
+    pinned->mappings = (void *)(pinned->hashes + n);
     for (size_t i = 0; i < n; i++) {
         const struct source *source = &offer->sources[i];
         /* struct iovec has no const, but the server only reads this memory. */
@@ -95,4 +97,17 @@ void sources_hash(struct push *push, uint32_t tensor, uint64_t begin, uint64_t e
     if (from < to)
         atomic_fetch_add(&push->in_place_hash, body_hash_scattered(&push->sources->tensors[tensor],
                                                                    from - offset, from, to - from));
+}
+
+void sources_hash_lent(struct push *push, uint32_t tensor)
+{
+    const struct iovec *memory = &push->sources->tensors[tensor];
+    push->sources->hashes[tensor] = xxh3(memory->iov_base, memory->iov_len, 0);
+    sources_hash(push, tensor, 0, memory->iov_len);
+}
+
+bool sources_lent_has_changed(const struct push *push, uint32_t tensor)
+{
+    const struct iovec *memory = &push->sources->tensors[tensor];
+    return xxh3(memory->iov_base, memory->iov_len, 0) != push->sources->hashes[tensor];
 }

@@ -89,11 +89,12 @@ def is_spliced(signature):
     return bool(np.any(lengths % BLOCK_ELEMENTS) or np.any(lengths < SLICE_ELEMENTS_MIN))
 
 
-def work(plan, address, token, seconds, finished, folder):
+def work(plan, address, token, seconds, is_local, io_threads, finished, folder):
     """Trains, and writes the final state to the folder.
 
     Args:
         seconds: The time for a micro-batch.
+        is_local: The worker shares memory with the servers, and so passes by its proxies.
         finished: Shared by all workers: grows with each update.
     """
     import gradfold
@@ -101,7 +102,10 @@ def work(plan, address, token, seconds, finished, folder):
     with open(folder / f"{os.getpid()}.log", "w", encoding="utf-8") as log:
         os.dup2(log.fileno(), sys.stderr.fileno())
     os.environ["GRADFOLD_MEAN_CACHE_MIB"] = str(plan.cache_mib)
-    client = gradfold.connect(address, token=token, connect_timeout=math.inf, shared_memory=False)
+    os.environ["GRADFOLD_IO_THREADS"] = str(io_threads)
+    client = gradfold.connect(
+        address, token=token, connect_timeout=math.inf, shared_memory=is_local
+    )
     state = new_state(plan, os.getpid())
     like = {"exact": state["exact"][None], "signature": np.zeros(plan.elements, "f4")}
     signature = like["signature"] + (os.getpid() % 1000 if plan.drifts else 0)

@@ -1,7 +1,8 @@
 """Whatever happens to the workers and the server, all workers end with the oracle's bits.
 
-Real processes train over TLS, each through a proxy. Workers are killed, also between two chunks of
-a share. They are frozen, added and preempted with a short grace. Connections are cut at random
+Real processes train over TLS, each through a proxy, or with shared memory. Workers are killed, also
+between two chunks of a share. They are frozen, added, left alone for some steps, and preempted with
+a short grace. Connections are cut at random
 bytes, and the server is killed, alone or with all workers. No worker may be sent back to an earlier
 step, or see a slice that is spliced from two pushes. The program ends the job at a mean of zeros,
 and the refusal of that is the only way in which a worker may fail.
@@ -40,7 +41,7 @@ FAULTS = int(os.environ.get("GRADFOLD_TEST_FAULTS") or 60)
 WORKERS_MAX = 6
 FAULTS_IN_JOB = 25
 KINDS = ["kill"] * 3 + ["join"] * 4 + ["freeze"] * 2 + ["cut"] * 3 + ["server", "all"]
-KINDS += ["kill in a push"] * 3 + ["join"] * 3 + ["preempt"] * 2
+KINDS += ["kill in a push"] * 3 + ["join"] * 3 + ["preempt"] * 2 + ["alone"] * 2
 DISK_KINDS = ["empty disk", "old backup", "backup"] * 2
 LIST_KINDS = ["stop server", "freeze server", "cut link", "hang disk", "all disks"] + ["heal"] * 3
 SERIES = {
@@ -77,8 +78,9 @@ class Training:
         seconds = self._draw.choice([0, 0.002, 0.002, 0.03])
         proxies = [Proxy(server.address) for server in self._servers]
         address = ",".join(proxy.address for proxy in self._draw.sample(proxies, len(proxies)))
-        arguments = self._plan, address, self._servers[0].token, seconds, self._finished
-        worker = FORKS.fork(elastic_training.work, *arguments, self._folder)
+        is_local, io_threads = self._draw.random() < 0.3, self._draw.choice([0, 0, 3])
+        arguments = self._plan, address, self._servers[0].token, seconds, is_local, io_threads
+        worker = FORKS.fork(elastic_training.work, *arguments, self._finished, self._folder)
         self._workers.append(worker)
         self._proxies[worker] = proxies
 
@@ -104,6 +106,15 @@ class Training:
         time.sleep(self._draw.uniform(0, 0.3))
         for worker in workers:
             self._kill(worker)
+
+    def _leave_alone(self, survivor):
+        """The only worker keeps its means, so the next one to join finds none to replay."""
+        for worker in [worker for worker in self._workers if worker is not survivor]:
+            self._kill(worker)
+        updates, end = self._finished.value + 3, time.monotonic() + 1
+        while self._finished.value < updates and time.monotonic() < end:
+            time.sleep(0.005)
+        self.join()
 
     def _check_warnings(self, worker):
         log = self._folder / f"{worker.pid}.log"
@@ -214,6 +225,8 @@ class Training:
             self._kill(victim)
         elif kind == "preempt":
             self._preempt(self._draw.choice([[victim], list(self._workers)]))
+        elif kind == "alone":
+            self._leave_alone(victim)
         elif kind == "all":
             self.kill_all()
         elif kind == "heal":

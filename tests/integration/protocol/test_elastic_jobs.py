@@ -206,6 +206,29 @@ class Steps(ElasticCase):
         again = self.claim(0).assignment
         self.assertEqual((again.first, again.microbatches), (1, 2))
 
+    def push_kept_step(self, step, code=OK, terms=(), microbatches=4):
+        return self.push_chunk(
+            step, 0, microbatches, 1, terms, code, keeps_mean=True, loss_weight=1
+        )
+
+    def test_a_step_whose_mean_is_kept_is_done_and_gives_no_zeros_to_a_pull(self):
+        self.run_step(0)
+        waiting = self.conn.send("pull", job=self.job, round=1, wait_ms=LONG_MS)
+        self.push_kept_step(1, wire.INVALID_ARGUMENT, terms=[1])
+        self.push_kept_step(1, wire.INVALID_ARGUMENT, microbatches=3)
+        self.push_kept_step(1)
+        self.expect(self.conn.wait(waiting), wire.NOT_FOUND, "has kept the mean")
+        self.assertEqual(self.claim(1).order, wire.DONE)
+        self.pull(self.job, round=1, code=wire.NOT_FOUND)
+        self.push_chunk(1, 0, 4, 0, code=wire.STALE_ROUND)
+        self.run_step(2)
+
+    def test_the_mean_of_a_step_with_a_push_cannot_be_kept(self):
+        self.push_chunk(0, 0, 4, 0)
+        self.push_kept_step(0, wire.ALREADY_EXISTS)
+        self.push_chunk(0, 0, 4, 1)
+        self.assertEqual(self.pull_closed(self.job)[1][1], [0.25])
+
     def test_a_waiting_claim_ends_with_its_job(self):
         self.save(0)
         waiting = self.send_claim(0, assignments=[assignment(0, 4)])
@@ -250,6 +273,57 @@ class SharedMemory(ElasticCase, SharedCase):
             partial = new("PartialSum", microbatches=4, chunk=chunk, weight=8)
             self.push_shared(self.job, terms, partial_sum=partial)
         self.assertEqual(self.pull_closed(self.job)[1], [[0.5], [0.5], [0]])
+
+
+class LentSums(ElasticCase, SharedCase):
+    OPTIONS = ("--memory=64MiB",)
+    ELEMENTS = 50_000
+
+    def create_parts(self):
+        self.register(run=7)
+        self.placement = self.claim(0, wire.WANT_RESUME).placement
+        rules = {"non_finite": wire.PROPAGATE, "durability": wire.IN_MEMORY}
+        nodes = [wire.node(F32, [self.ELEMENTS])]
+        spec = means_spec(self.job, placement=self.placement, nodes=nodes, chunks=[1], **rules)
+        self.expect(self.conn.call("create_job", spec=spec), OK)
+
+    def lend_half_a_step(self, first):
+        """Returns the worker's connection and its memory, in which each element is 6."""
+        conn = self.connect_local()
+        memory = self.buffer(4 * self.ELEMENTS, conn=conn)
+        memory.write(0, [6] * self.ELEMENTS)
+        partial = new("PartialSum", microbatches=2, weight=2, is_lent=True)
+        tensors = [lying(0, 1, 0, [self.ELEMENTS])]
+        self.push_shared(self.job, tensors, conn=conn, worker=first, partial_sum=partial)
+        return conn, memory
+
+    def test_a_lent_sum_outlives_its_worker(self):
+        conn, memory = self.lend_half_a_step(0)
+        memory.map.close()
+        conn.close()
+        self.until_metric("connections", 2)
+        self.lend_half_a_step(2)
+        self.assertEqual(self.pull_closed(self.job)[1], [[3] * self.ELEMENTS])
+
+    def test_a_lent_sum_that_changes_gives_no_mean_and_the_step_begins_again(self):
+        waiting = self.conn.send("pull", job=self.job, round=0, wait_ms=LONG_MS)
+        self.lend_half_a_step(0)[1].write(4 * (self.ELEMENTS - 1), [7])
+        self.lend_half_a_step(2)
+        self.expect(self.conn.wait(waiting), wire.NOT_FOUND, "has changed after it was accepted")
+        again = self.claim(0, wire.WANT_RESUME)
+        self.assertEqual((again.order, again.means), (wire.START, 0))
+        self.assertNotEqual(again.placement.id, self.placement.id)
+        wait_until(lambda: "has changed after it was accepted" in self.server.log(), "the warning")
+
+    def test_a_dropped_buffer_counts_until_its_lent_sum_is_folded(self):
+        self.buffer(40 << 20)
+        partial = new("PartialSum", microbatches=2, weight=2, is_lent=True)
+        self.push_shared(self.job, [lying(0, 1, 0, [self.ELEMENTS])], worker=0, partial_sum=partial)
+        self.expect(self.local.call("drop_buffer", buffer=1), OK)
+        self.add(40 << 20, code=wire.RESOURCE_EXHAUSTED)
+        self.lend_half_a_step(2)
+        self.pull_closed(self.job)
+        self.buffer(40 << 20)
 
 
 class BadInput(ElasticCase):

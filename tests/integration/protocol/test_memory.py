@@ -388,7 +388,7 @@ class Gone(MemoryCase):
 
         def logged():
             return re.findall(
-                r"deleted a part of a job to free its memory.* job=(\w+) part=(\w+)",
+                r"deleted a part of a job.* job=(\w+) part=(\w+)",
                 self.server.log(),
             )
 

@@ -83,6 +83,7 @@ def logged(caplog):
 # -- Coming and going -----------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("pushes_alone")
 def test_a_new_worker_replays_the_steps_since_the_checkpoint(client, name, logged):
     Worker(client, name).run(20, leave_after=6)
     assert (
@@ -604,6 +605,7 @@ def steps_after_finish(worker):
         (steps_after_finish, "no step follows finish"),
     ],
 )
+@pytest.mark.usefixtures("pushes_alone")
 def test_a_call_that_can_do_nothing_is_an_error_also_in_a_replay(client, name, program, text):
     Worker(client, name).run(9, leave_after=6)
     with pytest.raises(gradfold.InvalidArgument, match=text):
@@ -648,6 +650,7 @@ def fit(client, name, steps, *, rate=0.1, data=0, noise=0.0, frozen=False, weigh
         ({"data": 1, "check_determinism": False}, None),
     ],
 )
+@pytest.mark.usefixtures("pushes_alone")
 def test_a_worker_that_joins_is_compared_with_the_job(client, name, caplog, change, text):
     fit(client, name, 11)
     caplog.clear()
@@ -657,6 +660,7 @@ def test_a_worker_that_joins_is_compared_with_the_job(client, name, caplog, chan
     assert len(warnings) == bool(text) and all(re.search(text, line) for line in warnings)
 
 
+@pytest.mark.usefixtures("pushes_alone")
 def test_rounding_is_told_once_and_is_no_warning(client, name, caplog, logged):
     fit(client, name, 11)
     caplog.clear()

@@ -65,6 +65,7 @@ def bits(names):
 
 
 @pytest.mark.parametrize("job", RECIPES)
+@pytest.mark.usefixtures("pushes_alone")
 def test_a_recipe_has_the_same_bits_after_a_kill(client, caplog, job):
     untrained, calm = run_recipe(job, client, 0), run_recipe(job, client, None)
     client.delete_job(job)

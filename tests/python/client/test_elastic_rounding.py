@@ -101,6 +101,7 @@ def test_a_nan_or_an_overflow_is_refused(client, name, bad_index, value, text):
     assert not repaired[2].any()
 
 
+@pytest.mark.usefixtures("pushes_alone")
 def test_a_step_sends_one_compressed_sum_even_on_a_fast_link(far, name):
     def small_matrices(step, index):
         return list(np.random.default_rng([step, index]).standard_normal((200, 4, 192), np.float32))

@@ -7,6 +7,7 @@ than the CPU, so there the reference is a training in which each kernel blocks t
 
 import contextlib
 import functools
+import itertools
 import os
 
 import fakecuda
@@ -208,6 +209,51 @@ def count_waits_of_a_step(_):
 @pytest.mark.skipif(gpus.IS_REAL, reason="only the stand-in counts waits")
 def test_a_push_and_a_mean_of_many_tensors_wait_once_each(address, name):
     assert gpus.run(count_waits_of_a_step, [1], address, name, backend=None) == [2]
+
+
+def mixed_gradients(step, index):
+    """Tensors of the device and of the host. The rows of the first fill no whole slices."""
+    generator = torch.Generator().manual_seed(10 * step + index)
+    large, small, brain = (torch.randn(n, 1001, generator=generator) for n in (30, 3, 9))
+    return [large, None if index == 1 else small, small.double(), brain.bfloat16().T, small[:0]]
+
+
+def means_from(device, job, microbatches):
+    from gradfold._torch_utils import streams
+
+    streams.BUFFER_BYTES = 1 << 15
+
+    def placed(gradients):
+        return [g if g is None or n == 2 else g.to(device) for n, g in enumerate(gradients)]
+
+    like = placed(mixed_gradients(0, 0))
+    loop = gradfold.ElasticLoop(None, job, {}, like, microbatches, repeat_steps=False)
+    means = []
+    for step in loop.steps(4):
+        for index in loop.microbatches():
+            gradients = placed(mixed_gradients(step, index))
+            if step == 3:
+                gradients[0][29, 7] = torch.inf
+                with pytest.raises(gradfold.NonFinite, match="element 29036 of '0'"):
+                    loop.push(index, gradients)
+                return means
+            loop.push(index, gradients, weight=1 + index)
+        means.append([mean.cpu().double().tolist() for mean in loop.mean()])
+
+
+def compare_device_with_host(_):
+    job = os.environ["GRADFOLD_JOB"]
+    for pushes, microbatches in itertools.product("01", [1, 3]):
+        os.environ["GRADFOLD_PUSH_ALONE"] = pushes
+        on_device, on_host = (
+            means_from(device, f"{job}-{pushes}-{microbatches}-{number}", microbatches)
+            for number, device in enumerate([DEVICE, "cpu"])
+        )
+        assert len(on_device) == 3 and on_device == on_host
+
+
+def test_gradients_that_pass_through_many_pinned_buffers_give_the_means_of_the_host(address, name):
+    gpus.run(compare_device_with_host, [1], address, name, backend=None)
 
 
 @pytest.mark.exhaustive

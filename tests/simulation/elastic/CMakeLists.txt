@@ -18,6 +18,6 @@ endif()
 # system_calls.c replaces these.
 foreach(symbol __poll_chk clock_gettime eventfd gethostname getpid getrandom getsockopt poll
     pthread_cond_broadcast pthread_cond_signal pthread_cond_timedwait pthread_cond_wait
-    pthread_create pthread_join read transport_tcp write)
+    pthread_create pthread_join read secure_begin transport_tcp write)
     target_link_options(test_elastic_sim PRIVATE LINKER:--wrap=${symbol})
 endforeach()

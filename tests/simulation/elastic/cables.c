@@ -51,6 +51,7 @@ struct cable *cable_connect(struct process *process, struct host *host)
                             .host = host,
                             .timer.ring = cable_advance,
                             .connects = virtual_now() + 2 * world.latency[process->machine]};
+    cable->shares_memory = path_of(cable)->shares_memory;
     list_init(&cable->directions[UP].packets);
     list_init(&cable->directions[DOWN].packets);
     list_append(&world.cables, &cable->link);
@@ -67,11 +68,16 @@ void cable_write(struct cable *cable, enum way way, const void *bytes, size_t n)
     const uint64_t latency = world.latency[machine] + any_below(world.latency[machine]);
     direction->last_arrives = MAX(direction->last_arrives, virtual_now() + latency) +
                               n * SECOND / world.bytes_per_second[machine];
-    *packet = (struct packet){.arrives = direction->last_arrives, .n = n};
+    *packet = (struct packet){.arrives = direction->last_arrives, .n = n, .fd = NO_DESCRIPTOR};
     memcpy(packet->bytes, bytes, n);
     direction->bytes += n;
     list_append(&direction->packets, &packet->link);
     timer_set(&cable->timer, packet->arrives);
+}
+
+void cable_attach(struct cable *cable, int fd)
+{
+    list_entry(cable->directions[DOWN].packets.prev, struct packet, link)->fd = fd;
 }
 
 struct packet *cable_peek(struct cable *cable, enum way way)

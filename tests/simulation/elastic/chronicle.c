@@ -309,6 +309,17 @@ static void freeze_trainer(void)
     process_thaw(trainer->process);
 }
 
+/* As a worker does that has a wild pointer. */
+static void spoil_shared_memory(void)
+{
+    const struct host *host = choose_host();
+    for (const uint64_t end = virtual_now() + 3 * SECOND; virtual_now() < end; task_sleep(20 * MS))
+        if (host_spoil_lent_sum(host)) {
+            tell("a sum in the shared memory of server %u changes", host->number);
+            return;
+        }
+}
+
 /* The workers that replace the old ones use the name again. A server may miss the deletion. */
 static void delete_job(void)
 {
@@ -336,11 +347,11 @@ static void delete_job(void)
     }
 }
 
-static void (*faults[])(void) = {restart_host,   restart_host,   restart_host,    roll_back_host,
-                                 roll_back_host, roll_back_host, back_up_host,    silence_host,
-                                 cut_one_path,   cut_one_path,   partition,       reset_connections,
-                                 kill_trainers,  kill_trainers,  freeze_trainer,  delete_job,
-                                 swap_addresses, sicken_host,    dismiss_trainers};
+static void (*faults[])(void) = {
+    restart_host,   restart_host,      restart_host,  roll_back_host,   roll_back_host,
+    roll_back_host, back_up_host,      silence_host,  cut_one_path,     cut_one_path,
+    partition,      reset_connections, kill_trainers, kill_trainers,    freeze_trainer,
+    delete_job,     swap_addresses,    sicken_host,   dismiss_trainers, spoil_shared_memory};
 
 enum {
     FAULTS = sizeof faults / sizeof *faults
@@ -619,6 +630,36 @@ static void make_machines_equal(void)
     }
 }
 
+static bool has_kept_last_mean(const struct host *host)
+{
+    const struct part *means = elastic_job_gradients(host_training(host));
+    return means != NULL && means->kept_until >= steps_done_on(host);
+}
+
+/* A worker trains alone, and sends no gradient. The others then join, and share the later steps. They
+ * may come during an update, when no server could bring a worker to the open step. */
+static void play_lone_worker(void)
+{
+    make_machines_equal();
+    must(setenv("GRADFOLD_PUSH_ALONE", "0", 1) == 0);
+    world.evaluation_time = SECOND;
+    const struct trainer *first = trainer_start(0);
+    while (first->step < 8)
+        pass_time(50 * MS);
+    await_end_of_step(coordinator_or(world.hosts));
+    if (!has_kept_last_mean(coordinator_or(world.hosts)))
+        broken("needless traffic: the only worker has pushed its gradient");
+    const uint64_t steps_alone = first->step;
+    const unsigned n_placements = world.n_placements;
+    world.kept_run = first->run;
+    check_all_have_result();
+    if (world.n_placements > n_placements)
+        broken("needless move: the workers that have joined have cost a placement");
+    for (unsigned machine = 1; machine < world.n_trainers; machine++)
+        if (world.computed[steps_alone + 6][machine] == 0)
+            broken("unshared work: machine %u computes nothing after it has joined", machine);
+}
+
 /* Each update gives each worker a different state. They must still share most steps. */
 static void play_unequal_arithmetic(void)
 {
@@ -743,7 +784,7 @@ static void play_calm(void)
 
 static void *chronicle_main(void *data)
 {
-    const uint64_t plot = any_below(18);
+    const uint64_t plot = any_below(19);
     (void)data;
     if (plot == 0 && world.n_hosts > 1) {
         play_old_trial();
@@ -757,6 +798,8 @@ static void *chronicle_main(void *data)
         play_unequal_arithmetic();
     } else if (plot == 17 && world.n_trainers > 1) {
         play_short_grace();
+    } else if (plot == 18 && world.n_trainers > 1) {
+        play_lone_worker();
     } else if (plot >= 13 && world.n_hosts > 1) {
         if (any_below(4) != 0)
             await_step(1 + any_below(5));
@@ -782,6 +825,13 @@ static void world_plan(void)
     world.checkpoint_every = any_below(2) == 0 ? 0 : 1 + (uint32_t)any_below(5);
     const char *cache_mib = any_below(2) == 0 ? "0" : "64";
     must(setenv("GRADFOLD_MEAN_CACHE_MIB", cache_mib, 1) == 0);
+    const char *io_threads = any_below(3) == 0 ? "2" : "0";
+    must(setenv("GRADFOLD_IO_THREADS", io_threads, 1) == 0);
+    must(setenv("GRADFOLD_PUSH_ALONE", any_below(5) == 0 ? "1" : "0", 1) == 0);
+    const uint64_t shared_percent = 50 * any_below(3);
+    for (unsigned machine = 0; machine < world.n_trainers; machine++)
+        for (unsigned i = 0; i < world.n_hosts; i++)
+            world.paths[machine][i].shares_memory = any_below(100) < shared_percent;
     world.steps = 10 + any_below(STEPS_MAX - 9);
     world.calls_finish = any_below(4) == 0;
     world.checks_determinism = true;
@@ -799,9 +849,10 @@ static void world_plan(void)
             world.microbatch_time[machine] = time / 2 + any_below(time);
     }
     tell("%u servers, %u machines with workers, %" PRIu64 " steps of %" PRIu32
-         " micro-batches, checkpoint_every %" PRIu32 ", a cache of %s MiB",
+         " micro-batches, checkpoint_every %" PRIu32 ", a cache of %s MiB, %s I/O threads, "
+         "shared memory on %" PRIu64 " %% of the paths",
          world.n_hosts, world.n_trainers, world.steps, world.microbatches, world.checkpoint_every,
-         cache_mib);
+         cache_mib, io_threads, shared_percent);
 }
 
 void chronicle_play(uint64_t seed, bool tells)

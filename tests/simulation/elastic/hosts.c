@@ -4,11 +4,14 @@
 #include <inttypes.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/param.h>
 
+#include "base/mapping.h"
 #include "core/elastic/elastic_job.h"
 #include "core/requests/pull.h"
 #include "core/rounds/body.h"
+#include "core/rounds/pushes.h"
 #include "core/state.h"
 #include "proto/header.h"
 #include "wire/decode.h"
@@ -30,6 +33,8 @@ struct session {
     struct peer peer;
     struct cable *cable;
     struct frame_reader reader;
+    struct buffers buffers;
+    struct budget buffer_budget;
     uint64_t body_left;
     uint64_t heard, spoken, acknowledged; /* times */
     bool is_abandoned;
@@ -183,12 +188,43 @@ static void greet(struct session *session, const Gradfold__V1__Request *message)
     send_header(session, &parts, 0);
 }
 
+/* Some buffers are refused, as for lack of memory. */
+static void add_buffer(struct session *session, const Gradfold__V1__Request *message)
+{
+    const Gradfold__V1__AddBuffer *add = message->add_buffer;
+    struct encoded parts;
+    struct error error;
+    int fd;
+    if (any_below(20) == 0) {
+        encode_status(&parts, message->id, CODE_RESOURCE_EXHAUSTED, "no memory for a buffer");
+        send_header(session, &parts, 0);
+        return;
+    }
+    must(buffers_reserve(&session->buffers, &session->buffer_budget, add->buffer, add->bytes,
+                         &error) == CODE_OK);
+    struct mapping *mapping = mapping_make(add->bytes, &fd);
+    must(mapping != NULL);
+    buffers_add(&session->buffers, &session->buffer_budget, add->buffer, mapping);
+    encode_done(&parts, message->id, message->op_case);
+    send_header(session, &parts, 0);
+    cable_attach(session->cable, fd);
+}
+
+static void drop_buffer(struct session *session, const Gradfold__V1__Request *message)
+{
+    struct encoded parts;
+    must(buffers_drop(&session->buffers, message->drop_buffer->buffer));
+    encode_done(&parts, message->id, message->op_case);
+    send_header(session, &parts, 0);
+}
+
 static void serve_request(struct session *session)
 {
     struct host *host = session->cable->host;
     const struct frame_reader *reader = &session->reader;
     const struct elastic_job *elastic = host_training(host);
     const uint64_t run = elastic != NULL ? elastic->part->uid : 0;
+    const struct buffers *buffers = session->cable->shares_memory ? &session->buffers : NULL;
     Gradfold__V1__Request *message;
     struct decoded request = {.event.kind = EVENT_TICK};
     struct arena arena;
@@ -199,7 +235,11 @@ static void serve_request(struct session *session)
                                &error) == CODE_OK);
     if (message->op_case == GRADFOLD__V1__REQUEST__OP_HELLO) {
         greet(session, message);
-    } else if (decode_request(&arena, message, session->body_left, NULL, &request, &error) ==
+    } else if (message->op_case == GRADFOLD__V1__REQUEST__OP_ADD_BUFFER) {
+        add_buffer(session, message);
+    } else if (message->op_case == GRADFOLD__V1__REQUEST__OP_DROP_BUFFER) {
+        drop_buffer(session, message);
+    } else if (decode_request(&arena, message, session->body_left, buffers, &request, &error) ==
                CODE_OK) {
         request.event.peer = &session->peer;
         host_step(host, request.event);
@@ -220,8 +260,11 @@ static bool session_advance(struct session *session)
     const struct packet *packet = cable_peek(cable, UP);
     struct error error;
     uint64_t room = session->body_left;
-    uint8_t *to = intake->state == INTAKE_GRANTED ? body_room(intake, &room) : NULL;
-    if (intake->state == INTAKE_REFUSED || (intake->state == INTAKE_GRANTED && to == NULL)) {
+    const bool is_granted = intake->state == INTAKE_GRANTED;
+    if (is_granted && session->body_left == 0) /* the tensors are in buffers */
+        while (body_copy(intake))
+            ;
+    if (intake->state == INTAKE_REFUSED || (is_granted && body_is_complete(intake))) {
         const enum event_kind kind =
             intake->state == INTAKE_REFUSED ? EVENT_BODY_DROPPED : EVENT_BODY_COMPLETE;
         host_step(cable->host, (struct event){.kind = kind, .peer = &session->peer});
@@ -229,6 +272,7 @@ static bool session_advance(struct session *session)
     }
     if (intake->state == INTAKE_WAITING || packet == NULL || packet->n == 0)
         return false;
+    uint8_t *to = is_granted ? body_room(intake, &room) : NULL;
     const uint8_t *from = packet->bytes + packet->at;
     size_t n = packet->n - packet->at;
     if (session->body_left > 0) {
@@ -261,6 +305,7 @@ void session_accept(struct cable *cable)
     must(session != NULL);
     session->cable = cable;
     session->heard = session->spoken = session->acknowledged = virtual_now();
+    budget_init(&session->buffer_budget, MEMORY_BYTES);
     peer_init(&session->peer);
     frame_reader_init(&session->reader, &(struct frame_limits){LIMIT_HEADER_BYTES, BODY_BYTES_MAX});
 }
@@ -270,6 +315,7 @@ void session_close(struct session *session)
     struct cable *cable = session->cable;
     if (cable->host->rig != NULL)
         host_step(cable->host, (struct event){.kind = EVENT_PEER_LOST, .peer = &session->peer});
+    buffers_free(&session->buffers);
     cable_end(cable, DOWN);
     cable->session = NULL;
 }
@@ -345,6 +391,34 @@ void host_kill(struct host *host)
     host->held_run = host->held_step = host->held_hash = 0;
     host->has_unsynced_records = false;
     host_close_sessions(host);
+}
+
+static void spoil_lent_push(const struct push *push)
+{
+    const size_t tensor = any_below(push->n_terms);
+    const struct mapping *mapping = push->sources->mappings[tensor];
+    const struct iovec *bytes = &push->sources->tensors[tensor];
+    must(mprotect((void *)(uintptr_t)mapping->data, mapping->bytes, PROT_READ | PROT_WRITE) == 0);
+    ((uint8_t *)bytes->iov_base)[any_below(bytes->iov_len)] += 0x10;
+}
+
+bool host_spoil_lent_sum(const struct host *host)
+{
+    if (host->rig == NULL)
+        return false;
+    list_each (of_core, &host->rig->core->parts) {
+        const struct part *part = list_entry(of_core, struct part, link);
+        if (!part_takes_partial_sums(part))
+            continue;
+        list_each (of_round, &round_open(part)->staged) {
+            const struct push *push = list_entry(of_round, struct push, link);
+            if (!push->is_lent)
+                continue;
+            spoil_lent_push(push);
+            return true;
+        }
+    }
+    return false;
 }
 
 void host_close_sessions(const struct host *host)

@@ -8,6 +8,7 @@
 #include <string.h>
 #include <sys/param.h>
 
+#include "link/link.h"
 #include "proto/transport.h"
 #include "world.h"
 
@@ -191,6 +192,14 @@ static int simulated_connect(struct stream *stream, const struct sockaddr *addre
     return 0;
 }
 
+/* The library calls this function when a connection is made. The simulation has no TLS. */
+WRAP(gf_code, secure_begin, struct link *link, gf_error *error)
+{
+    (void)error;
+    link->shared = descriptor_of(link->stream.fd)->cable->shares_memory;
+    return GF_OK;
+}
+
 static ssize_t simulated_read(struct stream *stream, struct iovec *buffers, size_t n)
 {
     struct cable *cable = descriptor_of(stream->fd)->cable;
@@ -204,6 +213,9 @@ static ssize_t simulated_read(struct stream *stream, struct iovec *buffers, size
             memcpy(buffers[i].iov_base, packet->bytes + packet->at + got, bytes);
         got += bytes;
     }
+    if (packet->fd != NO_DESCRIPTOR && packet->at == 0)
+        stream->descriptors.queue[stream->descriptors.n++] =
+            (struct descriptor){packet->fd, stream->received, stream->received + got};
     cable_take(cable, DOWN, got);
     stream->received += got;
     return (ssize_t)got;

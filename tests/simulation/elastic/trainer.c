@@ -130,7 +130,22 @@ static bool are_zeros(const float *means)
     return true;
 }
 
-static void train(struct trainer *trainer, float *numbers)
+/* Half of the micro-batches come in two pieces, as from a GPU. */
+static void push_gradient(struct trainer *trainer, uint64_t step, uint32_t index,
+                          const float *numbers)
+{
+    const uint32_t samples = samples_in(step, index);
+    if (any_below(2) == 0) {
+        gf_loop_push(trainer->loop, index, (const void *[]){numbers}, NULL, samples);
+        return;
+    }
+    const uint64_t bytes = world.elements * sizeof *numbers, cut = any_below(bytes);
+    const gf_piece pieces[] = {{0, numbers, cut}, {0, (const char *)numbers + cut, bytes - cut}};
+    gf_loop_add_pieces(trainer->loop, index, pieces, 2, samples);
+    gf_loop_push(trainer->loop, index, NULL, NULL, samples);
+}
+
+static void train(struct trainer *trainer, float *numbers, float *means)
 {
     const uint64_t time = world.microbatch_time[trainer->process->machine];
     uint64_t step;
@@ -148,12 +163,11 @@ static void train(struct trainer *trainer, float *numbers)
             task_sleep(time + any_below(time / 4));
             trainer->microbatches += !gf_loop_is_replay(trainer->loop);
             world.computed[step][trainer->process->machine]++;
-            gf_loop_push(trainer->loop, index, (const void *[]){numbers}, NULL,
-                         samples_in(step, index));
+            push_gradient(trainer, step, index, numbers);
         }
-        if (!gf_loop_mean(trainer->loop, (void *[]){numbers}))
+        if (!gf_loop_mean(trainer->loop, (void *[]){means}))
             continue;
-        model_update(trainer->state, numbers);
+        model_update(trainer->state, means);
         trainer->state->flaw += trainer->is_faulty;
         if (world.has_unequal_arithmetic)
             trainer->state->residue += 1 + trainer->process->machine;
@@ -162,7 +176,8 @@ static void train(struct trainer *trainer, float *numbers)
             task_sleep(trainer->is_faulty ? 0 : any_below(world.evaluation_time + 1));
             promise_evaluation(trainer, step);
         }
-        trainer->has_taken_zeros = are_zeros(numbers);
+        trainer->has_taken_zeros = are_zeros(means);
+        memset(means, 0xff, world.elements * sizeof *means); /* as clipping changes the mean */
         trainer->has_converged = world.stops_at_zeros && trainer->has_taken_zeros;
         const bool is_last = world.calls_finish && step + 1 == world.steps;
         if ((is_last || trainer->has_converged) && any_below(2) == 0) /* else in the next step */
@@ -175,6 +190,7 @@ static void *trainer_main(void *data)
     struct trainer *trainer = data;
     struct model_state *state = trainer->state;
     float *numbers = malloc(world.elements * sizeof *numbers);
+    float *means = malloc(world.elements * sizeof *means);
     const gf_array gradient = {"weights", GF_F32, &world.elements, 1, NULL, NULL, 0};
     gf_array arrays[STATE_ARRAYS];
     const gf_loop_args args = {.size = sizeof args,
@@ -190,9 +206,11 @@ static void *trainer_main(void *data)
                                .context = trainer};
     gf_client *client = trainer_connect();
     gf_error error;
-    must(numbers != NULL);
+    must(numbers != NULL && means != NULL);
     if (gf_loop_open(client, &args, &trainer->loop, &error) == GF_OK) {
-        train(trainer, numbers);
+        if (any_below(4) != 0)
+            gf_loop_set_mean_memory(trainer->loop, (void *[]){means});
+        train(trainer, numbers, means);
         trainer->has_result =
             gf_loop_error(trainer->loop, &error) == GF_OK && !gf_loop_has_left(trainer->loop);
     }
@@ -207,6 +225,7 @@ static void *trainer_main(void *data)
     gf_loop_close(loop);
     gf_close(client);
     free(numbers);
+    free(means);
     trainer_kill(trainer, true);
     return NULL;
 }

@@ -13,6 +13,7 @@
 
 #include "core_rig.h"
 #include "gradfold/elastic.h"
+#include "proto/descriptors.h"
 #include "proto/frame.h"
 #include "random.h"
 #include "tasks.h"
@@ -34,6 +35,7 @@ struct packet {
     struct list link;
     uint64_t arrives;
     size_t at, n; /* n 0: the end of the stream */
+    int fd;       /* of shared memory, which comes with the first byte; or NO_DESCRIPTOR */
     uint8_t bytes[];
 };
 
@@ -56,6 +58,7 @@ struct cable {
     struct direction directions[2];
     uint64_t connects; /* when the attempt to connect can end; 0: it has ended */
     bool is_refused;
+    bool shares_memory;      /* as a Unix socket does. It still has the faults of its path */
     bool is_closed;          /* the client has closed its side */
     struct session *session; /* NULL: the server has closed its side, or has not accepted yet */
 };
@@ -64,10 +67,14 @@ struct cable {
 struct path {
     unsigned cuts[2]; /* faults that hold back the bytes of each way */
     uint64_t open_since;
+    bool shares_memory; /* the server is on that machine */
 };
 
 struct cable *cable_connect(struct process *process, struct host *host);
 void cable_write(struct cable *cable, enum way way, const void *bytes, size_t n);
+
+/* Sends the descriptor with the packet that was last written to the client. */
+void cable_attach(struct cable *cable, int fd);
 
 /* The next packet, if it has arrived. */
 struct packet *cable_peek(struct cable *cable, enum way way);
@@ -133,6 +140,9 @@ const struct elastic_job *host_training(const struct host *host);
 
 /* 0: the server is not running, or knows no run of the job. */
 uint64_t host_run(const struct host *host);
+
+/* Changes a partial sum that the server has accepted in shared memory. False: it has none. */
+bool host_spoil_lent_sum(const struct host *host);
 
 void host_close_sessions(const struct host *host);
 

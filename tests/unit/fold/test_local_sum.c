@@ -95,7 +95,7 @@ static uint64_t add_and_check(const struct example *e, struct local_sum *sum)
         const void *array = e->data[k % e->n_drawn];
         assert_true(local_sum_add(sum, 0, &array, e->weights[k % e->n_drawn]));
     }
-    assert_true(local_sum_take(sum, 0, &memory));
+    assert_true(local_sum_take(sum, 0, &(const void *){NULL}, 0, &memory));
     assert_in_range(sum->n_components, 1, FOLD_TERMS_MAX);
 
     /* The next assignment must not touch the components, and leaves no trace if it is dropped. */

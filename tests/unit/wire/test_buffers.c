@@ -39,7 +39,7 @@ static int setup(void **state)
 static int teardown(void **state)
 {
     struct fixture *f = *state;
-    buffers_free(&f->buffers, &f->budget);
+    buffers_free(&f->buffers);
     assert_int_equal(f->budget.bytes_used, 0);
     close(f->fd);
     free(f);
@@ -56,7 +56,7 @@ static void add(struct fixture *f, uint64_t number)
     struct mapping *mapping;
     assert_int_equal(reserve(f, number), CODE_OK);
     assert_int_equal(mapping_of_file(f->fd, BYTES, &mapping, &f->error), CODE_OK);
-    buffers_add(&f->buffers, number, mapping);
+    buffers_add(&f->buffers, &f->budget, number, mapping);
 }
 
 static void each_buffer_is_found_by_its_number(void **state)
@@ -72,8 +72,8 @@ static void each_buffer_is_found_by_its_number(void **state)
             assert_ptr_not_equal(found[i], found[j]);
         assert_null(buffers_find(&f->buffers, 2 + i * 1000));
     }
-    assert_true(buffers_drop(&f->buffers, &f->budget, 4001));
-    assert_false(buffers_drop(&f->buffers, &f->budget, 4001));
+    assert_true(buffers_drop(&f->buffers, 4001));
+    assert_false(buffers_drop(&f->buffers, 4001));
     for (uint64_t i = 0; i < 10; i++)
         assert_ptr_equal(buffers_find(&f->buffers, 1 + i * 1000), i == 4 ? NULL : found[i]);
     assert_int_equal(f->budget.bytes_used, 9 * BYTES);
@@ -103,7 +103,7 @@ static void both_limits_hold(void **state)
     for (uint64_t i = 3; i <= LIMIT_BUFFERS; i++)
         add(f, i);
     assert_int_equal(reserve(f, LIMIT_BUFFERS + 1), CODE_RESOURCE_EXHAUSTED);
-    assert_true(buffers_drop(&f->buffers, &f->budget, 1));
+    assert_true(buffers_drop(&f->buffers, 1));
     add(f, LIMIT_BUFFERS + 1);
 }
 

@@ -24,6 +24,7 @@ from gradfold._client.ffi import CODES, NAMES, CData, Struct, ffi, lib, to_str
 from gradfold._client.leaves import LeafType
 from gradfold._client.trees import Path, Tree, path_text
 from gradfold._elastic import state_trees, torch_gradients
+from gradfold._elastic.mean_memory import MeanMemory
 
 logger = logging.getLogger("gradfold.elastic")
 logger.setLevel(logging.INFO)  # the loop logs little, and the user needs each line
@@ -354,7 +355,7 @@ class ElasticLoop:
         self._slot = ffi.new("gf_loop **")
         self._close = lib.gf_loop_close  # `lib` is gone at the interpreter's exit
         self._callbacks = _Callbacks(state, uncompared)
-        self._is_in_step = self._is_in_call = self._has_left = False
+        self._is_in_step = self._is_in_call = self._has_left = self._has_taken_mean = False
         like_leaves, self._structure = trees.flatten(like)
         self._gradients = []
         for path, leaf in zip(trees.paths(self._structure), like_leaves):
@@ -362,6 +363,9 @@ class ElasticLoop:
             self._gradients.append(
                 _Gradient(path, array.shape, dtype, leaf_type, leaf, getattr(leaf, "dtype", None))
             )
+        self._means: MeanMemory | None = MeanMemory(
+            (gradient.shape, NUMPY[gradient.dtype]) for gradient in self._gradients
+        )
         names = trees.node_names(gradient.path or ("gradient",) for gradient in self._gradients)
         gradients, borrowed = _c_arrays(
             [
@@ -397,9 +401,13 @@ class ElasticLoop:
                 self._raise_exception_of_callback()
 
     def __del__(self) -> None:
-        if hasattr(self, "_close") and self._is_open():
+        if not hasattr(self, "_close"):
+            return
+        if self._is_open():
             with self._guard.lock:
                 self._close(self._slot[0])
+        elif self._slot[0] and self._means is not None:
+            self._means.never_free()
 
     def __enter__(self) -> "ElasticLoop":
         return self
@@ -418,6 +426,7 @@ class ElasticLoop:
             with self._guard.lock:
                 self._close(self._slot[0])
                 self._slot[0] = ffi.NULL
+                self._means = None
 
     def _is_open(self) -> bool:
         return bool(self._slot[0]) and not self._guard.forked and not self._guard.is_finalizing()
@@ -426,6 +435,11 @@ class ElasticLoop:
         if not self._slot[0]:
             raise RuntimeError("cannot use an ElasticLoop after close()")
         return self._slot[0]
+
+    def _mean_memory(self) -> MeanMemory:
+        if self._means is None:
+            raise RuntimeError("cannot use an ElasticLoop after close()")
+        return self._means
 
     def _raise_exception_of_callback(self) -> None:
         callbacks = self._callbacks
@@ -444,6 +458,14 @@ class ElasticLoop:
         if not result:
             errors.checked(lib.gf_loop_error, self._slot[0])
         return bool(result)
+
+    def _next_step(self, count: int, step: CData) -> bool:
+        """The means begin to arrive with the step, so their memory is chosen before it."""
+        means = self._mean_memory()
+        means.replace_held_blocks()
+        lib.gf_loop_set_mean_memory(self._handle(), means.pointers)
+        self._has_taken_mean = False
+        return self._call(lib.gf_loop_next_step, unsigned("count", count, 64), step)
 
     def steps(self, count: int) -> Iterator[int]:
         """Yields steps until the job has done `count` steps, or a worker calls `finish()`.
@@ -468,7 +490,7 @@ class ElasticLoop:
         worker_command.report_loop_result(False)
         try:
             with worker_command.leaving_at_sigterm(self.leave, lambda: self.has_left):
-                while self._call(lib.gf_loop_next_step, unsigned("count", count, 64), step):
+                while self._next_step(count, step):
                     self._is_in_step = True
                     yield int(step[0])
                     self._is_in_step = False
@@ -517,18 +539,34 @@ class ElasticLoop:
             DtypeMismatch: An array has another dtype than in `like`.
             NonFinite: A gradient or the loss has a NaN or an infinity, with
                 `non_finite="reject"`.
+            InvalidArgument: An earlier push from a GPU has failed halfway, as by an error of CUDA.
         """
         weight = unsigned("weight", _whole_number(weight), 32)
+        index = unsigned("index", index, 32)
         given_leaves, structure = trees.flatten(gradients)
-        given_leaves = torch_gradients.to_host(given_leaves)  # `memories` may point into these
-        memories = self._memories_of(given_leaves, structure)
         number = ffi.NULL
         if loss is not None:
             number = ffi.new("double *", float(loss.item() if hasattr(loss, "item") else loss))
-        for name, value in (metrics or {}).items():
-            self._call(lib.gf_loop_add_metric, name.encode(), float(value))
-        pointers = ffi.new("void *[]", memories)
-        self._call(lib.gf_loop_push, unsigned("index", index, 32), pointers, number, weight)
+        # All conversions come first, so that a program can repeat a push that has raised.
+        named_numbers = [(name.encode(), float(value)) for name, value in (metrics or {}).items()]
+        if torch_gradients.has_streamed_tensor(given_leaves):
+            self._add_in_pieces(index, self._arrays_of(given_leaves, structure), weight)
+            pointers = ffi.NULL
+        else:
+            given_leaves = torch_gradients.to_host(given_leaves)  # `memories` may point into these
+            memories = self._memories_of(given_leaves, structure)
+            pointers = ffi.new("void *[]", memories)
+        for name, value in named_numbers:
+            self._call(lib.gf_loop_add_metric, name, value)
+        self._call(lib.gf_loop_push, index, pointers, number, weight)
+
+    def _add_in_pieces(self, index: int, gradients: list[Any], weight: int) -> None:
+        """The library adds from a pinned buffer, while the device fills the next one."""
+        for pieces in torch_gradients.pieces_on_host(gradients):
+            fields = [(number, ffi.cast("void *", at), size) for number, at, size in pieces]
+            self._call(
+                lib.gf_loop_add_pieces, index, ffi.new("gf_piece[]", fields), len(fields), weight
+            )
 
     def _memories_of(self, given_leaves: list[Any], structure: Any) -> list[CData]:
         addresses = [
@@ -540,11 +578,12 @@ class ElasticLoop:
         converted = self._arrays_of(given_leaves, structure)
         return [ffi.NULL if array is None else _memory_of(array) for array in converted]
 
-    def _arrays_of(self, given_leaves: list[Any], structure: Any) -> list[NDArray[Any] | None]:
+    def _arrays_of(self, given_leaves: list[Any], structure: Any) -> list[Any]:
+        """Returns for each gradient None, a contiguous array, or a tensor that can be streamed."""
         given: dict[Path, Any] = dict.fromkeys(trees.paths(structure, with_none=True))
         given.update(zip(trees.paths(structure), given_leaves))
-        found: list[NDArray[Any] | None] = []
-        for path, shape, dtype, *_ in self._gradients:
+        found: list[Any] = []
+        for path, shape, dtype, _, _, leaf_dtype in self._gradients:
             leaf = given.get(path)
             if leaf is None:
                 if not any(
@@ -554,6 +593,9 @@ class ElasticLoop:
                         f"cannot push: gradients{path_text(path)} is missing"
                     )
                 found.append(None)
+                continue
+            if torch_gradients.can_be_streamed(leaf, shape, leaf_dtype):
+                found.append(given.pop(path))
                 continue
             what = f"cannot push gradients{path_text(path)}"
             array, _, own_dtype = _convert(
@@ -573,7 +615,10 @@ class ElasticLoop:
         return found
 
     def mean(self) -> Tree:
-        """Returns the weighted mean of the step's gradients: new arrays, with the types of `like`.
+        """Returns the weighted mean of the step's gradients, as arrays with the types of `like`.
+
+        The program may change and keep them. Their memory is used again only when it has dropped
+        them and their views. A second call in a step returns the same memory, with such changes.
 
         A gradient for which all micro-batches have pushed None is None, as with DDP. If all weights
         were 0, the means are zeros.
@@ -581,9 +626,12 @@ class ElasticLoop:
         Call it after the loop over `microbatches()`. In a replay whose mean the server no longer
         has, it returns zeros, and `steps()` replaces the state before the next step or the end.
         """
-        means = [np.empty(gradient.shape, NUMPY[gradient.dtype]) for gradient in self._gradients]
-        memories = [_memory_of(mean) for mean in means]
-        self._call(lib.gf_loop_mean, ffi.new("void *[]", memories))
+        memory = self._mean_memory()
+        if self._has_taken_mean:  # the program may hold the memory, so only the phase is checked
+            self._call(lib.gf_loop_has_gradient, 0)
+        else:
+            self._has_taken_mean = self._call(lib.gf_loop_mean, memory.pointers)
+        means = memory.lend()
         converted = [
             leaves.from_numpy(mean, gradient.leaf_type)
             if lib.gf_loop_has_gradient(self._slot[0], number)

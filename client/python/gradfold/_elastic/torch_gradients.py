@@ -4,7 +4,12 @@ This module imports PyTorch only if the program has given it a tensor of a devic
 """
 
 import sys
+from collections.abc import Iterator
 from typing import Any
+
+import numpy as np
+
+Piece = tuple[int, int, int]  # the number of a gradient, and the address and size of some bytes
 
 
 def _is_dense(leaf: Any) -> bool:
@@ -20,6 +25,41 @@ def _is_dense(leaf: Any) -> bool:
 
 def _is_on_device(leaf: Any) -> bool:
     return _is_dense(leaf) and not (leaf.is_cpu or leaf.is_meta or leaf.is_quantized)
+
+
+def _has_streams(leaf: Any) -> bool:
+    if not _is_on_device(leaf):
+        return False
+    from gradfold._torch_utils import streams
+
+    return streams.has_streams(leaf.device)
+
+
+def has_streamed_tensor(leaves: list[Any]) -> bool:
+    """True if a leaf is on a device that copies through pinned memory."""
+    return any(_has_streams(leaf) for leaf in leaves)
+
+
+def can_be_streamed(leaf: Any, shape: tuple[int, ...], dtype: Any) -> bool:
+    """True for a tensor on such a device that needs no conversion."""
+    return _has_streams(leaf) and leaf.dtype is dtype and leaf.shape == shape
+
+
+def pieces_on_host(gradients: list[Any]) -> Iterator[list[Piece]]:
+    """Yields all bytes of the gradients, in their order. A list is valid until the next one.
+
+    Args:
+        gradients: Each is None, a contiguous array of NumPy, or a tensor that can be streamed.
+    """
+    from gradfold._torch_utils import streams
+
+    with streams.Download() as download:
+        for number, gradient in enumerate(gradients):
+            if isinstance(gradient, np.ndarray):
+                download.add_host_memory((number, gradient.ctypes.data, gradient.nbytes))
+            elif gradient is not None:
+                yield from download.add_tensor(number, gradient.detach())
+        yield from download.finish()
 
 
 def to_host(leaves: list[Any]) -> list[Any]:

@@ -19,6 +19,7 @@ import torch
 from gradfold._torch_utils import compat
 
 Direction = Literal["to host", "to device"]
+Piece = tuple[int, int, int]  # the caller's number of a tensor, and the address and size of bytes
 
 BUFFER_BYTES = 32 << 20  # a power of two, to which PyTorch would round. DDP's usual bucket fits
 ALIGNMENT = 64  # bytes, of each tensor in a buffer
@@ -175,6 +176,74 @@ class Staging:
         for target, values in self._arriving:
             target.copy_(values)
         self._used_bytes, self._devices, self._arriving = 0, set(), []
+
+
+class _Batch:
+    """The pieces in one pinned buffer."""
+
+    def __init__(self, buffer: torch.Tensor):
+        self.buffer = buffer
+        self.used_bytes = 0
+        self.pieces: list[Piece] = []
+        self.devices: set[torch.device] = set()
+
+
+class Download:
+    """Shows the bytes of tensors in pinned memory, for a caller that needs no copy of them.
+
+    The device fills one buffer, in the caller's streams, while the caller reads the other. The
+    methods yield the lists of pieces that have arrived. A list is valid until the next one.
+    """
+
+    def __init__(self) -> None:
+        self._filling = _Batch(take_buffer())
+        self._arriving: tuple[_Batch, QueuedWork] | None = None
+
+    def __enter__(self) -> "Download":
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if error_type is None:
+            return_buffer(self._filling.buffer)
+
+    def add_host_memory(self, piece: Piece) -> None:
+        """Lists memory that needs no copy, at its place in the order."""
+        self._filling.pieces.append(piece)
+
+    def add_tensor(self, number: int, tensor: torch.Tensor) -> Iterator[list[Piece]]:
+        """Starts to copy a tensor with any strides, in row-major order."""
+        for part in split_rows(tensor, BUFFER_BYTES // tensor.element_size()):
+            size_bytes = part.numel() * part.element_size()
+            if self._filling.used_bytes + size_bytes > BUFFER_BYTES:
+                yield from self._switch_buffers()
+            batch = self._filling
+            pinned = batch.buffer[batch.used_bytes : batch.used_bytes + size_bytes]
+            pinned.view(part.dtype).view(part.shape).copy_(part, non_blocking=True)
+            batch.pieces.append((number, pinned.data_ptr(), size_bytes))
+            batch.devices.add(part.device)
+            batch.used_bytes += size_bytes + -size_bytes % ALIGNMENT
+
+    def finish(self) -> Iterator[list[Piece]]:
+        """Yields all remaining pieces."""
+        last_copies = QueuedWork(self._filling.devices)
+        yield from self._read_arriving()
+        last_copies.wait()
+        yield self._filling.pieces
+
+    def _switch_buffers(self) -> Iterator[list[Piece]]:
+        full = self._filling, QueuedWork(self._filling.devices)
+        yield from self._read_arriving()
+        self._arriving = full
+        self._filling = _Batch(take_buffer())
+
+    def _read_arriving(self) -> Iterator[list[Piece]]:
+        if self._arriving is None:
+            return
+        batch, copies = self._arriving
+        copies.wait()
+        yield batch.pieces
+        self._arriving = None
+        return_buffer(batch.buffer)
 
 
 def on_host(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
