@@ -542,7 +542,7 @@ static double take_element(struct accumulator *acc, uint64_t block, unsigned i, 
             *state_lo(acc, block, i) = 0;
         if (tier == 2)
             memset(state_words(acc, block, i), 0, format.words * sizeof(uint64_t));
-        return term;
+        return isnan(term) ? NAN : term; /* which of two NaNs a sum keeps depends on the kernel */
     }
     const int shift = is_high ? __builtin_ctzll(FOLD_HIGH_FACTOR) : 0;
     term = leading_bits(acc, block, i, shift);
