@@ -308,6 +308,8 @@ def test_any_server_may_be_lost_permanently(cluster, caplog, role, how):
     rest = worker.paused(12, 6)
     victim = cluster.with_role(role)
     victim.server.process.send_signal(how)
+    # The steps that are left can be over before all threads of the server have stopped.
+    os.waitid(os.P_PID, victim.server.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
     try:
         list(rest)
     finally:

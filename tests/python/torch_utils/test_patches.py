@@ -113,11 +113,19 @@ def elastic_trainer(feature):
             plain.train()
 
 
+def data_loaders(feature):
+    for name in each_removed(feature):
+        if name.attribute != "__init__":  # each class has one
+            with turns_off(name):
+                loaders.install(bool, torch.utils.data.dataloader)
+
+
 TRIALS = {
     patches.BACKEND: backend,
     patches.FSDP2_PREFETCH: prefetch,
     patches.COMPRESSION: compression,
     patches.ELASTIC_TRAINER: elastic_trainer,
+    patches.DATA_LOADERS: data_loaders,
 }
 
 
@@ -168,12 +176,6 @@ assert not hasattr(dist.distributed_c10d._new_process_group_helper, "__wrapped__
 def test_a_script_that_does_not_name_the_backend_is_not_patched():
     variables = {**os.environ, "GRADFOLD_COMPRESSION": "int8", "GLOO_SOCKET_IFNAME": "lo"}
     subprocess.run([sys.executable, "-c", UNTOUCHED], env=variables, check=True)
-
-
-def test_the_protection_of_data_loaders_turns_off():
-    for name in patches.DATA_LOADERS.needs[:1]:  # each class has the other one, __init__
-        with removed(name), turns_off(name):
-            loaders.install(bool, torch.utils.data.dataloader)
 
 
 @pytest.mark.parametrize("version, advice", [("2.8.1", "torch 2.9 or newer"), ("2.10", "earlier")])
