@@ -449,8 +449,12 @@ static bool start_step(struct loop_job *job, struct step *step,
     if (!means_begin_step(job, &step->means))
         return false;
     /* Pushes to the old placement would be refused, which would look like a further failure. */
-    if (placement == NULL || placement->id != job->placement->id)
+    const bool is_new_placement = placement == NULL || placement->id != job->placement->id;
+    if (is_new_placement)
         cancel_uploads(step);
+    /* After a failover, the first worker to arrive seems alone, but the others need this mean. */
+    if (is_new_placement)
+        step->keeps_from = step->number + 1;
     if (!placement_adopt(job, &step->layout, placement, step->steps_done))
         return false;
     if (!may_keep_mean(step)) {

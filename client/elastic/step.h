@@ -49,7 +49,7 @@ struct step {
     enum step_outcome outcome;
     uint64_t lineage;    /* with STEP_HAS_MEAN: the placement that has made the mean */
     bool has_kept_mean;  /* the servers have accepted that only this worker has the mean */
-    uint64_t keeps_from; /* the first step whose mean the worker has not yet tried to keep */
+    uint64_t keeps_from; /* the worker keeps no mean of an earlier step */
 
     /* The assignment that the worker computes. */
     struct assignment assignment; /* empty: there is none */
