@@ -570,6 +570,8 @@ static void check_all_have_result(void)
 static void play_old_trial(void)
 {
     struct backup trial;
+    /* The failover can cost a slow worker a mean, and a program that stops at zeros then fails. */
+    world.stops_at_zeros = false;
     for (const struct trainer *first = trainer_start(0); is_running(first);)
         pass_time(SECOND);
     host_back_up(choose_host(), &trial);
