@@ -118,8 +118,8 @@ void step_lose(struct step *step)
     step->outcome = STEP_LOST;
 }
 
-/* If it gets the whole step. A worker that has begun to pull stays with that. And it tries only once
- * in a step, because pushes of a dead worker would refuse each attempt. */
+/* May the worker keep the mean if it gets the whole step? Not once it has begun to pull that mean.
+ * It tries only once in a step, because a server that has pushes of a dead worker always refuses. */
 static bool may_keep_mean(const struct step *step)
 {
     const bool is_only_worker = step->n_workers == 1;
