@@ -109,7 +109,9 @@ class HangingDefaultState(ServerCase):
     def begin_write(self):
         """Returns the id of a request whose record cannot be written."""
         self.switch.touch()
-        waiting = self.conn.send("create_job", spec=wire.new("JobSpec", name="a", world_size=1))
+        # The default state of this port may have the jobs of an earlier run, which need no record.
+        spec = wire.new("JobSpec", name=f"job-{os.urandom(8).hex()}", world_size=1)
+        waiting = self.conn.send("create_job", spec=spec)
         wait_until(lambda: self.switch.stat().st_size > 0, "a write that hangs")
         return waiting
 
