@@ -23,6 +23,7 @@
 #include <sys/resource.h>
 #include <unistd.h>
 
+#include "core/elastic/members.h"
 #include "root.h"
 #include "tls/credentials.h"
 
@@ -301,10 +302,20 @@ void server_set_dead_ranks(struct server *s, uint32_t *ranks, size_t n)
     atomic_store(&s->dead_ranks.n, n);
 }
 
-/* Stops the server when no worker has been connected for the time of --idle-exit. */
+/* All machines of a job are connected to the server of each member, also those that have vanished. */
+static bool is_needed(struct server *s)
+{
+    uv_mutex_lock(&s->mutex);
+    const bool is_of_member = members_own(s->core).id != 0;
+    const bool has_users = is_of_member && members_need_server(s->core, server_now_ms());
+    uv_mutex_unlock(&s->mutex);
+    return is_of_member ? has_users : server_has_clients(s);
+}
+
+/* Stops the server when nobody has needed it for the time of --idle-exit. */
 static void check_idle(struct server *s)
 {
-    if (server_has_clients(s))
+    if (is_needed(s))
         s->connected_ms = server_now_ms();
     else if (server_now_ms() - s->connected_ms >= s->options->idle_exit_ms)
         server_stop(s);

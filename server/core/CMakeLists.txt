@@ -24,10 +24,12 @@ gradfold_layer(core
         requests/workers.c
         elastic/checkpoint.c
         elastic/elastic_job.c
+        elastic/members.c
         elastic/placements.c
         elastic/presence.c
         elastic/saves.c
         elastic/scheduler.c
+        elastic/server_choice.c
         elastic/statistics.c
         elastic/tombstones.c
         rounds/admission.c

@@ -53,6 +53,7 @@ struct core *core_new(const struct core_config *config)
         list_init(&core->job_buckets[i]);
     for (size_t i = 0; i < SEGMENT_BUCKETS; i++)
         list_init(&core->segments[i]);
+    list_init(&core->members.announcements);
     list_init(&core->staging_queue);
     list_init(&core->interrupted);
     list_init(&core->due_rounds);
@@ -109,6 +110,7 @@ void peer_init(struct peer *peer)
     list_init(&peer->blob_pulls);
     list_init(&peer->intake.link);
     list_init(&peer->intake.wait);
+    list_init(&peer->announcement.link);
 }
 
 /* -- A step -- */

@@ -86,6 +86,7 @@ struct claim_answer {
     struct assignment assignment; /* ORDER_COMPUTE */
     uint32_t deaths; /* workers that were lost in micro-batch `fatal` of the assignment */
     uint32_t fatal;
+    uint32_t successor; /* ORDER_MOVE */
 };
 
 /* The fields that name a kind of request are valid for this kind, and only without an error. */
@@ -203,6 +204,14 @@ struct presence {
     uint64_t placement; /* that the worker uses; 0: none */
 };
 
+/* A connection of `gradfold worker`: see core/elastic/members.h. */
+struct announcement {
+    struct list link;         /* members.announcements */
+    struct job_member member; /* id 0: the machine has only a token, and no server */
+    bool is_own_server;
+    uint64_t heard_ms;
+};
+
 /* A connection that has claimed work of an elastic job. */
 struct worker {
     struct worker_status status;
@@ -224,6 +233,9 @@ struct worker {
     uint64_t placement;
     uint32_t servers[LIMIT_SERVERS];
     size_t n_servers;
+    struct server_path paths[LIMIT_SERVERS]; /* from the last claim that had some */
+    size_t n_paths;
+    uint32_t exchange_ms;
     uint64_t planned_steps;
     uint32_t computing; /* the micro-batch that the worker computes, if status.is_computing */
     uint32_t busy_ms;
@@ -255,6 +267,7 @@ struct blob_pin {
 struct peer {
     struct intake intake;
     struct worker worker;
+    struct announcement announcement;
     struct blob_pin blob_pin;
     /* The jobs of which this peer is a worker, the newest first. Holds a reference to each. */
     struct job *jobs[LIMIT_USED_JOBS];

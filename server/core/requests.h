@@ -7,6 +7,7 @@
 
 #include "base/mapping.h"
 #include "base/step_phases.h"
+#include "core/limits.h"
 #include "fold/fold.h"
 #include "fold/tape.h"
 
@@ -209,7 +210,37 @@ enum order { /* numbered as on the wire */
     ORDER_HASH = 6,
     ORDER_LOAD = 7,
     ORDER_START = 8,
-    ORDER_WRITE = 9
+    ORDER_WRITE = 9,
+    ORDER_MOVE = 10
+};
+
+enum stage { /* numbered as on the wire */
+    STAGE_NONE,
+    STAGE_LEFT,
+    STAGE_LEAVING,
+    STAGE_WAITING,
+    STAGE_JOINED,
+    STAGE_FIRST
+};
+
+/* The message Member of proto/gradfold.proto explains the fields. */
+struct job_member {
+    uint64_t id;
+    char address[LIMIT_MEMBER_ADDRESS + 1];
+    enum stage stage;
+    uint32_t server;
+    uint64_t run;
+    uint32_t silent_s;
+    bool is_reached;
+};
+
+/* The message ServerPath of proto/gradfold.proto explains the fields. */
+struct server_path {
+    uint32_t server;
+    bool is_local;
+    enum stage stage;
+    uint32_t spread_us;
+    uint32_t alone_us;
 };
 
 /* What a worker says of its state before a step. */
@@ -271,6 +302,9 @@ struct claim_offer {
     uint32_t presence_ms;
     const uint32_t *servers;
     size_t n_servers;
+    const struct server_path *paths;
+    size_t n_paths;
+    uint32_t exchange_ms;
 };
 
 /* The message HealthCheck of proto/gradfold.proto explains the fields. */
@@ -291,6 +325,11 @@ struct health_check {
     const char *coordinator; /* may be NULL */
     char *const *exclusions;
     size_t n_exclusions;
+    bool has_workers;
+    const struct job_member *member; /* NULL: the sender announces none */
+    bool is_own_server;
+    const struct job_member *known;
+    size_t n_known;
 };
 
 struct save_offer {

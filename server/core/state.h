@@ -3,6 +3,7 @@
 
 #include "base/heap.h"
 #include "core/core.h"
+#include "core/elastic/members.h"
 #include "core/elastic/tombstones.h"
 #include "core/rounds/memory.h"
 #include "core/rounds/part.h"
@@ -66,6 +67,7 @@ struct core {
     struct heap elastic_wakes;  /* struct elastic_job.wake */
 
     struct tombstones tombstones;
+    struct members members;
 
     /* Named by actions of the last step; the next step frees them. */
     struct list refused_pulls;  /* struct pull.link */

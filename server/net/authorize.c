@@ -115,8 +115,22 @@ static enum code decide(struct connection *c, const struct access *asked, struct
                : authenticator_decide(authenticator_of(c), &c->principal, asked, now_s(), error);
 }
 
+/* Workers connect to each address that a member announces. So that needs more than any token that is
+ * given to workers. The root token is the only one without a rule. */
+static enum code authorize_announcement(const struct connection *c, struct error *error)
+{
+    if (c->principal.trusted || c->principal.ids.n == 1)
+        return CODE_OK;
+    return error_set(error, CODE_PERMISSION_DENIED,
+                     "cannot announce a member: that needs the job's secret, and not a token");
+}
+
 enum code authorize_request(struct connection *c, const struct event *event, struct error *error)
 {
+    if (event->kind == EVENT_HEALTH_CHECK && event->health_check->member != NULL) {
+        if (authorize_announcement(c, error) != CODE_OK)
+            return error->code;
+    }
     struct access asked = access_of(event);
     const enum code code = decide(c, &asked, error);
     if (code != CODE_OK || event->kind != EVENT_PUSH || !event->offer->has_partial_sum)

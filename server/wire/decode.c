@@ -1,5 +1,8 @@
 #include "wire/decode.h"
 
+#include <string.h>
+
+#include "base/utf8.h"
 #include "core/rounds/partial_sums.h"
 #include "proto/tensor_list.h"
 
@@ -275,12 +278,29 @@ static void decode_put(const Gradfold__V1__Put *from, struct decoded *to)
     to->event.put = &to->put;
 }
 
+static enum stage decode_stage(Gradfold__V1__Stage stage)
+{
+    return (int)stage > STAGE_NONE && (int)stage <= STAGE_FIRST ? (enum stage)stage : STAGE_NONE;
+}
+
+static struct server_path decode_path(const Gradfold__V1__ServerPath *from)
+{
+    return (struct server_path){.server = from->server,
+                                .is_local = from->is_local,
+                                .stage = decode_stage(from->stage),
+                                .spread_us = from->spread_us,
+                                .alone_us = from->alone_us};
+}
+
 static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *from,
                               struct decoded *to, struct error *error)
 {
     struct assignment *assignments = arena_alloc(arena, from->n_assignments * sizeof *assignments);
-    if (!assignments)
+    struct server_path *paths = arena_alloc(arena, from->n_paths * sizeof *paths);
+    if (!assignments || !paths)
         return refuse_header_size(error);
+    for (size_t i = 0; i < from->n_paths; i++)
+        paths[i] = decode_path(from->paths[i]);
     for (size_t i = 0; i < from->n_assignments; i++)
         assignments[i] =
             (struct assignment){from->assignments[i]->first, from->assignments[i]->microbatches};
@@ -321,12 +341,57 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
         .cache_bytes = from->cache_bytes,
         .servers = from->servers,
         .n_servers = from->n_servers,
+        .paths = paths,
+        .n_paths = from->n_paths,
+        .exchange_ms = from->exchange_ms,
     };
     to->event.claim = &to->claim;
     return CODE_OK;
 }
 
-static void decode_health_check(const Gradfold__V1__HealthCheck *from, struct decoded *to)
+static enum code decode_member(const Gradfold__V1__Member *from, struct job_member *to,
+                               struct error *error)
+{
+    const char *address = text_or_empty(from->address);
+    if (from->id == 0 || strlen(address) > LIMIT_MEMBER_ADDRESS)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "a member needs an id, and an address of at most %d bytes",
+                         LIMIT_MEMBER_ADDRESS);
+    *to = (struct job_member){.id = from->id,
+                              .stage = decode_stage(from->stage),
+                              .server = from->server,
+                              .run = from->run,
+                              .silent_s = from->silent_s,
+                              .is_reached = from->is_reached};
+    memcpy(to->address, address, strlen(address));
+    utf8_clean(to->address);
+    return CODE_OK;
+}
+
+/* The sender's own member comes after the known ones. */
+static enum code decode_members(struct arena *arena, const Gradfold__V1__HealthCheck *from,
+                                struct health_check *to, struct error *error)
+{
+    if (from->member == NULL)
+        return CODE_OK;
+    if (from->n_known > LIMIT_MEMBERS)
+        return error_set(error, CODE_INVALID_ARGUMENT, "a health check lists at most %d members",
+                         LIMIT_MEMBERS);
+    struct job_member *members = arena_alloc(arena, (from->n_known + 1) * sizeof *members);
+    if (!members)
+        return refuse_header_size(error);
+    for (size_t i = 0; i < from->n_known; i++)
+        if (decode_member(from->known[i], &members[i], error) != CODE_OK)
+            return error->code;
+    to->known = members;
+    to->n_known = from->n_known;
+    to->member = &members[from->n_known];
+    to->is_own_server = from->is_own_server;
+    return decode_member(from->member, &members[from->n_known], error);
+}
+
+static enum code decode_health_check(struct arena *arena, const Gradfold__V1__HealthCheck *from,
+                                     struct decoded *to, struct error *error)
 {
     to->health_check = (struct health_check){
         .run = from->run,
@@ -345,9 +410,11 @@ static void decode_health_check(const Gradfold__V1__HealthCheck *from, struct de
         .exclusions = from->exclusions,
         .n_exclusions = from->n_exclusions,
         .is_coordinator = from->is_coordinator,
+        .has_workers = from->has_workers,
     };
     to->event.job = text_or_empty(from->job);
     to->event.health_check = &to->health_check;
+    return decode_members(arena, from, &to->health_check, error);
 }
 
 static enum code decode_save(struct arena *arena, const Gradfold__V1__Save *from,
@@ -427,8 +494,7 @@ enum code decode_request(struct arena *arena, const Gradfold__V1__Request *messa
         return CODE_OK;
     case GRADFOLD__V1__REQUEST__OP_HEALTH_CHECK:
         event->kind = EVENT_HEALTH_CHECK;
-        decode_health_check(message->health_check, to);
-        return CODE_OK;
+        return decode_health_check(arena, message->health_check, to, error);
     default:
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "the request has no operation that this server supports");

@@ -5,6 +5,7 @@
 
 #include "base/checked.h"
 #include "core/elastic/elastic_job.h"
+#include "core/elastic/members.h"
 #include "core/elastic/placements.h"
 #include "core/elastic/presence.h"
 #include "core/elastic/tombstones.h"
@@ -350,6 +351,8 @@ static bool encode_claim(struct arena *arena, const struct reply *reply,
     SET(to, first_mean, reply->part->elastic->placement.first_mean);
     SET(to, reached_step, reply->part->elastic->placement.reached_step);
     SET(to, is_reporter, answer->is_reporter);
+    if (answer->order == ORDER_MOVE)
+        SET(to, successor, answer->successor);
     if (answer->deaths > 0) {
         SET(to, deaths, answer->deaths);
         SET(to, fatal, answer->fatal);
@@ -390,6 +393,47 @@ static bool encode_load(struct arena *arena, const struct reply *reply,
     return encode_head(arena, part->elastic, &to->checkpoint);
 }
 
+/* Returns NULL if the arena is full. */
+static Gradfold__V1__Member *encode_member(struct arena *arena, const struct job_member *from)
+{
+    Gradfold__V1__Member *to = arena_alloc(arena, sizeof *to);
+    char *address = arena_alloc(arena, sizeof from->address);
+    if (!to || !address)
+        return NULL;
+    gradfold__v1__member__init(to);
+    to->address = memcpy(address, from->address, sizeof from->address);
+    SET(to, id, from->id);
+    SET(to, server, from->server);
+    SET(to, run, from->run);
+    SET(to, silent_s, from->silent_s);
+    SET(to, is_reached, from->is_reached);
+    if (from->stage != STAGE_NONE)
+        SET(to, stage, (Gradfold__V1__Stage)from->stage);
+    return to;
+}
+
+static bool encode_members(struct arena *arena, const struct core *core, uint64_t now_ms,
+                           Gradfold__V1__HealthCheckResult *to)
+{
+    const struct job_member own = members_own(core), *known, *announced[LIMIT_MEMBERS];
+    if (own.id == 0) /* the workers of other jobs must not be led to different servers */
+        return true;
+    to->n_announced = members_announced(core, now_ms, announced);
+    to->n_known = members_known(core, &known);
+    to->own = encode_member(arena, &own);
+    to->announced = arena_alloc(arena, to->n_announced * sizeof *to->announced);
+    to->known = arena_alloc(arena, to->n_known * sizeof *to->known);
+    if (!to->own || !to->announced || !to->known)
+        return false;
+    for (size_t i = 0; i < to->n_announced; i++)
+        if (!(to->announced[i] = encode_member(arena, announced[i])))
+            return false;
+    for (size_t i = 0; i < to->n_known; i++)
+        if (!(to->known[i] = encode_member(arena, &known[i])))
+            return false;
+    return true;
+}
+
 static bool encode_health_check(struct arena *arena, const struct core *core,
                                 const struct reply *reply, Gradfold__V1__HealthCheckResult *to)
 {
@@ -401,12 +445,15 @@ static bool encode_health_check(struct arena *arena, const struct core *core,
     if (!encode_tombstones(arena, core, reply->job_name, TOMBSTONE_SUPERSEDED, &to->superseded,
                            &to->n_superseded))
         return false;
+    if (!encode_members(arena, core, reply->now_ms, to))
+        return false;
     if (!elastic || !elastic_job_has_begun(elastic))
         return true;
     SET(to, job_id, elastic->part->uid);
     SET(to, means, elastic_job_steps_done(elastic));
     SET(to, users, presence_count_users(elastic, reply->now_ms));
-    SET(to, workers, presence_count_workers(elastic, &reply->peer->worker, reply->now_ms));
+    if (!placement_is_handed_over(elastic, reply->now_ms))
+        SET(to, workers, presence_count_workers(elastic, &reply->peer->worker, reply->now_ms));
     SET(to, saved_step, elastic->saved_step);
     SET(to, is_origin, !elastic->is_replica);
     return encode_head(arena, elastic, &to->checkpoint);

@@ -35,6 +35,10 @@ struct coordination {
     uint32_t cached_means;  /* so many of the newest stay although no worker needs them */
     uint64_t first_mean;    /* the means of earlier steps may be retired */
     uint64_t reached_step;  /* the highest step that a worker on the placement has asked for */
+    uint64_t started_steps; /* no worker has got ORDER_START for this step or a later one */
+    uint64_t united_step;   /* the last step before which no worker was behind */
+    uint32_t successor;     /* the server to which the workers are sent; 0: none */
+    uint64_t successor_ms;  /* when the successor was chosen */
 };
 
 /* When the next checkpoint is due: see core/elastic/saves.h. */

@@ -2,7 +2,9 @@
 
 #include <xxhash.h>
 
+#include "core/elastic/members.h"
 #include "core/elastic/presence.h"
+#include "core/elastic/server_choice.h"
 #include "core/rounds/memory.h"
 #include "core/state.h"
 
@@ -10,6 +12,10 @@ enum {
     /* A placement gets more servers only after so many steps. So a server that comes and goes costs
      * at most one step in so many. */
     GROWTH_STEPS = 4,
+    /* A worker that is behind delays a larger placement for so many steps. It may never catch up. */
+    LAG_STEPS = 8,
+    /* A worker that comes later than this gets a new decision, because the successor may be gone. */
+    HANDOVER_MS = 60000,
     /* A checkpoint is committed with the mean of its step. With only that mean, a new worker would
      * have to load the checkpoint within one step. */
     KEPT_MEANS_MIN = 2,
@@ -73,26 +79,47 @@ bool placement_offers_checkpoint(const struct elastic_job *elastic, const struct
             elastic->checkpoints.current.step >= worker->position.step + worker->is_in_step);
 }
 
-static bool is_training(const struct worker *worker, uint64_t now_ms)
-{
-    return worker_has_position(worker) && worker_is_responsive(worker, now_ms);
-}
-
 bool placement_has_worker(const struct elastic_job *elastic, uint64_t now_ms)
 {
     for (size_t i = 0; i < elastic->n_workers; i++) {
         const struct worker *worker = worker_at(elastic, i);
-        if (is_training(worker, now_ms) && placement_continues_worker(worker))
+        if (worker_is_training(worker, now_ms) && placement_continues_worker(worker))
             return true;
     }
     return false;
 }
 
-void placement_note_position(const struct worker *worker)
+/* Would a worker lose its way if the means of earlier steps were dropped now? */
+enum lag {
+    LAG_NONE,
+    LAG_OF_BYSTANDER, /* only of workers that have computed nothing of the last step */
+    LAG_OF_CONTRIBUTOR
+};
+
+static enum lag lag_of_workers(const struct elastic_job *elastic, uint64_t now_ms)
+{
+    const uint64_t done = elastic_job_steps_done(elastic);
+    enum lag lag = LAG_NONE;
+    for (size_t i = 0; i < elastic->n_workers; i++) {
+        const struct worker *worker = worker_at(elastic, i);
+        if (!worker_is_responsive(worker, now_ms) || worker->position.step == done)
+            continue;
+        const bool has_computed = worker->assigned > 0 || worker->assigned_before > 0;
+        if (has_computed && worker->position.step + 1 == done)
+            return LAG_OF_CONTRIBUTOR;
+        lag = LAG_OF_BYSTANDER;
+    }
+    return lag;
+}
+
+void placement_note_position(const struct worker *worker, uint64_t now_ms)
 {
     struct coordination *placement = &worker->elastic->placement;
-    if (worker_has_position(worker) && placement_continues(worker->elastic, worker->position))
-        placement->reached_step = most(placement->reached_step, worker->position.step);
+    if (!worker_has_position(worker) || !placement_continues(worker->elastic, worker->position))
+        return;
+    placement->reached_step = most(placement->reached_step, worker->position.step);
+    if (worker->want == WANT_STEP && lag_of_workers(worker->elastic, now_ms) == LAG_NONE)
+        placement->united_step = worker->position.step;
 }
 
 /* Of equal steps, one on the old placement is preferred, which most workers share. */
@@ -102,7 +129,7 @@ static struct state_position most_recent_position(const struct worker *asker, ui
     struct state_position best = asker->position;
     for (size_t i = 0; i < elastic->n_workers; i++) {
         const struct worker *worker = worker_at(elastic, i);
-        if (!is_training(worker, now_ms)) /* a frozen worker may never supply its state */
+        if (!worker_is_training(worker, now_ms)) /* a frozen worker may never supply its state */
             continue;
         const bool wins_tie =
             worker->position.step == best.step && placement_continues(elastic, worker->position);
@@ -165,34 +192,6 @@ static void plan_means(const struct core *core, const struct worker *asker,
     next->first_mean = next->base.step;
 }
 
-/* -- Servers -- */
-
-static bool worker_lists(const struct worker *worker, uint32_t server)
-{
-    for (size_t i = 0; i < worker->n_servers; i++)
-        if (worker->servers[i] == server)
-            return true;
-    return false;
-}
-
-static bool all_workers_list(const struct elastic_job *elastic, uint32_t server, uint64_t now_ms)
-{
-    for (size_t i = 0; i < elastic->n_workers; i++)
-        if (is_training(worker_at(elastic, i), now_ms) &&
-            !worker_lists(worker_at(elastic, i), server))
-            return false;
-    return true;
-}
-
-/* Each worker needs each chunk of the mean, so a shard server must be one that all can use. */
-static void choose_servers(const struct worker *asker, uint32_t chunks, uint64_t now_ms,
-                           struct coordination *next)
-{
-    for (size_t i = 0; i < asker->n_servers && next->n_servers + 1 < chunks; i++)
-        if (all_workers_list(asker->elastic, asker->servers[i], now_ms))
-            next->servers[next->n_servers++] = asker->servers[i];
-}
-
 /* -- The decision -- */
 
 /* A report of a lost shard counts only for the current placement. Otherwise each worker that reports
@@ -201,7 +200,7 @@ static bool can_use_shards(const struct worker *asker, const struct claim_offer 
 {
     const struct coordination *placement = &asker->elastic->placement;
     for (size_t i = 0; i < placement->n_servers; i++)
-        if (!worker_lists(asker, placement->servers[i]))
+        if (!worker_lists_server(asker, placement->servers[i]))
             return false;
     return !claim->is_placement_invalid || claim->placement != placement->id;
 }
@@ -223,28 +222,54 @@ static bool needs_new_placement(const struct worker *asker, const struct claim_o
     return !placement_offers_checkpoint(elastic, asker) && !placement_has_worker(elastic, now_ms);
 }
 
-/* A larger placement begins empty. That costs nothing only when all workers are at the open step,
- * because then none needs an old mean. */
-static bool may_grow(const struct worker *asker, uint64_t now_ms)
+/* The number of the chosen servers that get chunks beside the coordinator. */
+static size_t count_shard_servers(const struct server_choice *choice, uint32_t chunks)
+{
+    return least(choice->n_servers, left_of(chunks, 1));
+}
+
+/* A new placement begins empty. That costs nothing only when all workers are at the open step,
+ * because then none needs an old mean. Sets *choice if it returns true. */
+static bool should_change_servers(const struct core *core, const struct worker *asker,
+                                  uint32_t chunks, struct server_choice *choice)
 {
     const struct elastic_job *elastic = asker->elastic;
+    const struct coordination *placement = &elastic->placement;
     const uint64_t done = elastic_job_steps_done(elastic);
-    if (asker->want != WANT_STEP || asker->n_servers <= elastic->placement.n_servers ||
-        done < elastic->placement.base.step + GROWTH_STEPS)
+    const bool is_between_steps = asker->want == WANT_STEP || asker->is_leaving;
+    if (asker->n_servers == 0 || !is_between_steps || asker->position.step != done)
         return false;
-    for (size_t i = 0; i < elastic->n_workers; i++)
-        if (worker_is_responsive(worker_at(elastic, i), now_ms) &&
-            worker_at(elastic, i)->position.step != done)
-            return false;
-    return true;
+    if (done == placement->base.step) /* the workers may still be coming from a different server */
+        return false;
+    const enum lag lag = lag_of_workers(elastic, core->now_ms);
+    if (lag == LAG_OF_CONTRIBUTOR)
+        return false;
+    servers_choose(core, asker, chunks, choice);
+    if (!choice->has_coordinator) /* the next step begins with a handover */
+        return false;
+    for (size_t i = 0; i < placement->n_servers; i++)
+        if (!server_is_listed(choice->servers, choice->n_servers, placement->servers[i]))
+            return true;
+    if (lag == LAG_OF_BYSTANDER && done < placement->united_step + LAG_STEPS)
+        return false;
+    return count_shard_servers(choice, chunks) > placement->n_servers &&
+           done >= placement->base.step + GROWTH_STEPS;
 }
 
 bool placement_plan(const struct core *core, const struct worker *asker,
                     const struct claim_offer *claim, struct coordination *next)
 {
     const struct elastic_job *elastic = asker->elastic;
+    struct server_choice choice;
+    /* This machine's state may be stale. A result is never stale, because no step follows it. */
+    if (members_own(core).stage == STAGE_WAITING && asker->want != WANT_RESULT)
+        return false;
+    if (placement_sends_away(asker, core->now_ms))
+        return false;
     const bool is_needed = needs_new_placement(asker, claim, core->now_ms);
-    if (!is_needed && !may_grow(asker, core->now_ms))
+    if (is_needed)
+        servers_choose(core, asker, claim->chunks, &choice);
+    else if (!should_change_servers(core, asker, claim->chunks, &choice))
         return false;
     *next = (struct coordination){.id = XXH3_64bits_withSeed(&core->placements_made,
                                                              sizeof core->placements_made,
@@ -253,12 +278,61 @@ bool placement_plan(const struct core *core, const struct worker *asker,
                                   .base = most_recent_position(asker, core->now_ms)};
     next->dropped_steps =
         left_of(most(elastic_job_steps_done(elastic), elastic->saved_step), next->base.step);
-    choose_servers(asker, claim->chunks, core->now_ms, next);
+    next->united_step = next->base.step;
+    next->n_servers = count_shard_servers(&choice, claim->chunks);
+    for (size_t i = 0; i < next->n_servers; i++)
+        next->servers[i] = choice.servers[i];
     plan_means(core, asker, claim, next);
     if (!is_needed)
-        return next->n_servers > elastic->placement.n_servers;
+        return true;
     /* Workers that are ahead on another coordinator will come here if more workers can use this
      * server. A second placement would only repeat their steps. */
     return placement_continues(elastic, asker->position) ||
            presence_step_elsewhere(elastic, core->now_ms) <= next->base.step;
+}
+
+/* -- The handover -- */
+
+bool placement_is_handed_over(const struct elastic_job *elastic, uint64_t now_ms)
+{
+    const struct coordination *placement = &elastic->placement;
+    return placement->successor != 0 && now_ms < placement->successor_ms + HANDOVER_MS;
+}
+
+/* A worker that is behind first replays the steps of this placement, whose means are only here. */
+static bool wants_unfinished_step(const struct worker *worker)
+{
+    const struct elastic_job *elastic = worker->elastic;
+    const bool replays = placement_continues(elastic, worker->position) &&
+                         worker->position.step < elastic_job_steps_done(elastic);
+    const bool wants_step = worker->want == WANT_STEP || worker->want == WANT_RESUME;
+    return wants_step && !replays && !elastic_job_has_ended(elastic);
+}
+
+bool placement_sends_away(const struct worker *worker, uint64_t now_ms)
+{
+    const struct elastic_job *elastic = worker->elastic;
+    return placement_is_handed_over(elastic, now_ms) && wants_unfinished_step(worker) &&
+           worker_path_to(worker, elastic->placement.successor) != NULL;
+}
+
+/* All workers must move before the same step. Otherwise two groups would compute it, and one of them
+ * would need a checkpoint. So a handover begins only before a step that nobody has started. */
+void placement_plan_handover(const struct core *core, const struct worker *asker, uint32_t chunks)
+{
+    struct elastic_job *elastic = asker->elastic;
+    struct coordination *placement = &elastic->placement;
+    struct server_choice choice;
+    if (!wants_unfinished_step(asker) || placement_sends_away(asker, core->now_ms))
+        return;
+    placement->successor = 0; /* the worker cannot use it, so this server must do */
+    if (asker->n_servers == 0 || !placement_continues(elastic, asker->position))
+        return;
+    if (placement->started_steps > asker->position.step)
+        return;
+    servers_choose(core, asker, chunks, &choice);
+    if (choice.has_coordinator)
+        return;
+    placement->successor = choice.servers[0];
+    placement->successor_ms = core->now_ms;
 }

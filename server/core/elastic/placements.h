@@ -6,7 +6,11 @@
  *
  * There is one recovery for all faults: the coordinator opens an empty placement at the most recent
  * position that a responsive worker has or may load. No state moves, and only the open step is
- * lost. */
+ * lost.
+ *
+ * A job also changes its servers without a fault, if core/elastic/server_choice.h chooses different
+ * ones. That happens between two steps, so it loses nothing. If the coordinator itself is left out,
+ * it sends each worker to one *successor* before the next step. */
 #pragma once
 
 #include "core/elastic/elastic_job.h"
@@ -27,12 +31,21 @@ bool placement_offers_checkpoint(const struct elastic_job *elastic, const struct
 /* Is a responsive worker on the placement? */
 bool placement_has_worker(const struct elastic_job *elastic, uint64_t now_ms);
 
-/* Advances placement.reached_step after a claim. */
-void placement_note_position(const struct worker *worker);
+/* Advances placement.reached_step and placement.united_step after a claim. */
+void placement_note_position(const struct worker *worker, uint64_t now_ms);
 
 /* Decides after a claim whether a new placement is needed. If so, returns true and sets *next. */
 bool placement_plan(const struct core *core, const struct worker *asker,
                     const struct claim_offer *claim, struct coordination *next);
+
+/* Decides after a claim whether the workers should move to a successor. */
+void placement_plan_handover(const struct core *core, const struct worker *asker, uint32_t chunks);
+
+/* Are the workers being sent to a successor? */
+bool placement_is_handed_over(const struct elastic_job *elastic, uint64_t now_ms);
+
+/* Should this worker move to placement.successor now? */
+bool placement_sends_away(const struct worker *worker, uint64_t now_ms);
 
 /* Advances placement.first_mean past the means that no worker needs, and that are not cached. The
  * workers' pushes tell that step to all shard servers. */

@@ -53,8 +53,7 @@ uint32_t presence_count_workers(const struct elastic_job *elastic, const struct 
     uint32_t n = 0;
     for (size_t i = 0; i < elastic->n_workers; i++) {
         const struct worker *worker = worker_at(elastic, i);
-        n +=
-            worker != except && worker_has_position(worker) && worker_is_responsive(worker, now_ms);
+        n += worker != except && worker_is_training(worker, now_ms);
     }
     return n;
 }

@@ -19,6 +19,11 @@ static inline bool worker_has_position(const struct worker *worker)
     return worker->want != WANT_STATE && worker->want != WANT_COPY && worker->want != WANT_BEGIN;
 }
 
+static inline bool worker_is_training(const struct worker *worker, uint64_t now_ms)
+{
+    return worker_has_position(worker) && worker_is_responsive(worker, now_ms);
+}
+
 /* The number of responsive workers that can use this server. */
 uint32_t presence_count_users(const struct elastic_job *elastic, uint64_t now_ms);
 

@@ -3,7 +3,7 @@
  * 1. A claim replaces all that the server knew of its worker.
  * 2. A worker that begins, resumes or ends a step may need a new placement:
  *    core/elastic/placements.h decides that. Then core/elastic/saves.h tells the worker whether to
- *    hash, save or load a state, or to start.
+ *    hash, save or load a state, or to start, unless the worker must move to a different server.
  * 3. Within a step, core/elastic/scheduler.h assigns the micro-batches, until the step has its mean.
  * 4. A claim without an order waits until its time is over. Whatever can change an order wakes the
  *    job.
@@ -17,6 +17,7 @@
 
 #include <inttypes.h>
 #include <stdio.h>
+#include <string.h>
 
 #include "base/utf8.h"
 #include "core/elastic/checkpoint.h"
@@ -143,7 +144,9 @@ static void direct_worker(struct core *core, struct update *update, struct worke
 {
     const struct elastic_job *elastic = worker->elastic;
     enum order order = ORDER_CONTINUE;
-    if (!is_for_scheduler((int)worker->want)) {
+    if (placement_sends_away(worker, core->now_ms)) {
+        order = ORDER_MOVE;
+    } else if (!is_for_scheduler((int)worker->want)) {
         order = saves_direct(core, worker);
     } else {
         const char *why = why_step_is_void(elastic, worker->placement, worker->position);
@@ -229,7 +232,9 @@ static enum code check_claim(const struct elastic_job *elastic, const struct cla
                              struct error *error)
 {
     const uint32_t n = elastic->spec.microbatches;
-    if (claim->n_servers >= LIMIT_SERVERS || claim->step > INT64_MAX / 2)
+    const bool has_too_many_servers =
+        claim->n_servers >= LIMIT_SERVERS || claim->n_paths > LIMIT_SERVERS;
+    if (has_too_many_servers || claim->step > INT64_MAX / 2)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "a claim lists fewer than %d servers, and has a step below 2^62",
                          LIMIT_SERVERS);
@@ -343,6 +348,11 @@ static void update_position(struct core *core, struct worker *worker,
         worker->state.is_known = false;
     for (worker->n_servers = 0; worker->n_servers < claim->n_servers; worker->n_servers++)
         worker->servers[worker->n_servers] = claim->servers[worker->n_servers];
+    if (claim->n_paths > 0) {
+        memcpy(worker->paths, claim->paths, claim->n_paths * sizeof *claim->paths);
+        worker->n_paths = claim->n_paths;
+        worker->exchange_ms = claim->exchange_ms;
+    }
     presence_renew(worker->elastic, &worker->presence,
                    (uint32_t)most(claim->presence_ms, PRESENCE_MS_MIN), core->now_ms);
     if (is_for_scheduler(claim->want))
@@ -491,7 +501,8 @@ void claim_take(struct core *core, const struct event *event, struct update *upd
     update_position(core, worker, claim);
     const bool is_of_use = update_status(core, worker, claim);
     update_placement(core, update, worker, claim);
-    placement_note_position(worker);
+    placement_plan_handover(core, worker, claim->chunks);
+    placement_note_position(worker, core->now_ms);
     statistics_note_claim(worker, claim, core->now_ms);
     saves_note_claim(worker, claim, core->now_ms);
     saves_review(core, elastic);

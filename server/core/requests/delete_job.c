@@ -156,6 +156,7 @@ void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms)
     while (peer->jobs[0] != NULL)
         job_leave(core, peer, peer->jobs[0]);
     worker_disconnect(core, &peer->worker);
+    members_forget(peer);
     blob_pin_end(core, &peer->blob_pin);
     pull_forget_peer(core, peer);
 }

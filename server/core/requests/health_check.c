@@ -70,6 +70,7 @@ void health_check_answer(struct core *core, const struct event *event, struct up
 {
     const struct health_check *check = event->health_check;
     reply->unrecorded = true; /* a slow disk must not make the server seem dead */
+    members_note_check(core, event->peer, check);
     if (check->wanted_step != 0)
         request_checkpoint(core, event);
     if (runs_learn_tombstones(core, update, event, &reply->error) != CODE_OK)

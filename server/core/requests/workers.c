@@ -72,7 +72,9 @@ static void follow_order(struct core *core, struct worker *worker, struct decisi
         status->is_idle = false;
         status->quiet_ms = 0;
         worker->is_in_step = true;
-        worker->presence.placement = worker->elastic->placement.id;
+        struct coordination *placement = &worker->elastic->placement;
+        worker->presence.placement = placement->id;
+        placement->started_steps = most(placement->started_steps, worker->position.step + 1);
         if (worker->position.step == elastic_job_steps_done(worker->elastic))
             worker->loads = 0;
     } else if (decision.order == ORDER_WRITE) {
@@ -109,6 +111,8 @@ void answer_claim(struct core *core, struct update *update, struct worker *worke
     reply->claim = (struct claim_answer){.order = decision.order,
                                          .assignment = decision.assignment,
                                          .is_reporter = is_reporter(worker->elastic, worker)};
+    if (decision.order == ORDER_MOVE)
+        reply->claim.successor = worker->elastic->placement.successor;
     /* Only a step that has committed a checkpoint waits for the disk. */
     reply->unrecorded =
         decision.order != ORDER_DONE ||
@@ -241,5 +245,7 @@ void worker_join(struct core *core, struct update *update, struct elastic_job *e
     worker->state.is_known = false;
     worker->assigned = worker->assigned_before = 0;
     worker->save_ms = 0;
+    worker->n_paths = 0;
+    worker->exchange_ms = 0;
     elastic->workers[elastic->n_workers++] = &worker->status;
 }
