@@ -20,12 +20,15 @@ gradfold_layer(elastic
         loop.c
         loop_job.c
         means.c
+        member.c
         metrics.c
         open.c
         packed_state.c
+        path_times.c
         placement.c
         recovery.c
         result.c
+        roster.c
         server_list.c
         shared_sums.c
         state_difference.c

@@ -3,6 +3,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h>
 
 #include "link/clock.h"
 #include "link/resolve.h"
@@ -87,6 +88,79 @@ static void add_address(struct loop_job *job, size_t name, const char *ip)
     data_link_each (link, job, entry)
         pin_link(job, *link, job->given->links[name].text, ip);
 }
+
+/* -- Learned addresses -- */
+
+/* The server must have the key that the token pins, wherever the link leads. */
+static void redirect_link(struct loop_job *job, struct link *link, const struct address *address,
+                          const char *text)
+{
+    call_disconnect(job->client, link);
+    pthread_mutex_lock(&job->client->lock);
+    link->address = *address;
+    snprintf(link->text, sizeof link->text, "%s", text);
+    link->is_refused = false;
+    pthread_mutex_unlock(&job->client->lock);
+}
+
+static bool leads_to_member(const struct server_view *server, const Gradfold__V1__Member *member)
+{
+    if (strcmp(server->control->text, member->address) == 0)
+        return true;
+    return server->state == SERVER_ANSWERS && server->id == member->server;
+}
+
+/* A silent address stays as long as there is room, because a partition can end after any time. */
+static struct server_view *longest_silent(struct server_list *servers)
+{
+    struct server_view *oldest = NULL;
+    server_each (server, servers) {
+        const bool is_silent =
+            server->state == SERVER_UNRESPONSIVE || server->state == SERVER_REFUSES;
+        const bool is_chosen = server == servers->coordinator || server == servers->target;
+        if (!server->is_learned || !is_silent || is_chosen)
+            continue;
+        if (oldest == NULL || server->heard_ms < oldest->heard_ms)
+            oldest = server;
+    }
+    return oldest;
+}
+
+void addresses_learn(struct loop_job *job, const Gradfold__V1__Member *member)
+{
+    struct server_list *servers = job->servers;
+    const bool is_present = member->stage != GRADFOLD__V1__STAGE__STAGE_UNKNOWN;
+    const uint64_t now_ms = clock_now_ms();
+    const uint64_t silent_ms = MIN(UINT64_C(1000) * member->silent_s, now_ms);
+    struct address address;
+    if (address_parse(member->address, &address, NULL) != GF_OK || address.path[0] != '\0')
+        return;
+    server_each (server, servers) {
+        if (!leads_to_member(server, member))
+            continue;
+        if (server->state == SERVER_UNKNOWN && server->awaited_until_ms == 0 && is_present)
+            server->awaited_until_ms = now_ms + SUSPECT_MS;
+        return;
+    }
+    struct server_view *entry = add_server(job, 0);
+    if (entry == NULL && is_present && job->failure.code == GF_OK)
+        entry = longest_silent(servers);
+    if (entry == NULL)
+        return;
+    gf_op_free(entry->check.op);
+    const struct server_view before = *entry;
+    *entry = (struct server_view){.control = before.control,
+                                  .name = SERVERS_MAX + (size_t)(entry - servers->all),
+                                  .is_learned = true,
+                                  .awaited_until_ms = is_present ? now_ms + SUSPECT_MS : 0,
+                                  .heard_ms = now_ms - silent_ms};
+    memcpy(entry->data, before.data, sizeof entry->data);
+    redirect_link(job, entry->control, &address, member->address);
+    data_link_each (link, job, entry)
+        redirect_link(job, *link, &address, member->address);
+}
+
+/* -- Names -- */
 
 /* Marks the known addresses as listed. With `adds`, also adds the unknown ones. */
 static void list_addresses(struct loop_job *job, size_t name, const struct addrinfo *list,

@@ -113,6 +113,8 @@ void diagnose_lag(gf_loop *loop)
 void diagnose_wait(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
+    if (job->servers->target->report.stage == GF_STAGE_WAITING) /* the member's command says why */
+        return;
     if (!loop_log_once(job, TOPIC_NO_STATE))
         return;
     if (!job->has_state && !loop->work.newest.exists)

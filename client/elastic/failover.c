@@ -114,7 +114,12 @@ bool failover_choose(struct loop_job *job)
     /* A restarted server is excluded until the next step, which cannot come without any server. */
     if (!servers_have_usable(job))
         servers_note_progress(job);
-    struct server_view *chosen = next_coordinator(job);
+    struct server_view *chosen = NULL;
+    if (servers->successor != 0)
+        chosen = servers_find_usable(job, servers->successor);
+    servers->successor = 0;
+    if (chosen == NULL)
+        chosen = next_coordinator(job);
     if (chosen == NULL)
         chosen = end_exclusions(job);
     if (chosen == NULL)
@@ -126,6 +131,7 @@ bool failover_choose(struct loop_job *job)
         servers->placement = 0;
     }
     servers->coordinator = chosen;
+    job->folder.group = (uint16_t)(call_activity(job->client, chosen->control).disk_id >> 1);
     servers_set_target(job, chosen);
     log_exclusions(job);
     return true;
@@ -155,6 +161,14 @@ bool failover_watch(struct loop_job *job)
     if (next_coordinator(job) != servers->coordinator)
         return loop_fail_as_loss(job, "more workers can use a different server");
     return true;
+}
+
+/* The old coordinator is not offered to the new one, or the two could send the worker back and forth. */
+bool failover_follow_handover(struct loop_job *job, uint32_t successor)
+{
+    job->servers->successor = successor;
+    job->servers->coordinator->has_handed_over = true;
+    return loop_fail_as_loss(job, "the coordinator has named a successor");
 }
 
 /* A job that lacks memory discards its means. Otherwise two jobs could each hold a part of what

@@ -14,5 +14,8 @@ bool failover_choose(struct loop_job *job);
  * better coordinator for a timeout. This function is loop_job.watch. */
 bool failover_watch(struct loop_job *job);
 
+/* After ORDER_MOVE: fails, so that the next join chooses the server with this id. */
+bool failover_follow_handover(struct loop_job *job, uint32_t successor);
+
 /* After a failure with CAUSE_REFUSAL: excludes the server that has refused. */
 void failover_exclude_refuser(struct loop_job *job);

@@ -331,6 +331,7 @@ bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum wri
                                  .file = {.kind = is_finish ? FILE_LAST : FILE_STEP,
                                           .run = job->run,
                                           .step = job->position.step,
+                                          .group = job->folder.group,
                                           .is_complete = true}};
     struct error error;
     if (folder == NULL)

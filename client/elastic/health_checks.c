@@ -1,9 +1,11 @@
 #include "elastic/health_checks.h"
 
 #include <inttypes.h>
+#include <stdio.h>
 #include <sys/param.h>
 
 #include "elastic/addresses.h"
+#include "elastic/roster.h"
 #include "link/clock.h"
 #include "link/report.h"
 
@@ -12,7 +14,7 @@ enum {
     REPORTED_FAULTS = 8,
     TURN_MS_MIN = 20,
     TURN_MS_MAX = 250,    /* a worker that was away for longer has not waited meanwhile */
-    SUSPECT_MS = 1500,    /* a healthy server answers sooner, also a claim that waits */
+    NO_RUN_INTERVAL_MS = 500,
     OUTAGE_LOG_MS = 3000, /* a restart of a server is over sooner */
     WAIT_SLICE_MS = 125
 };
@@ -56,8 +58,18 @@ static bool is_in_use(const struct loop_job *job, const struct server_view *serv
     return job->id != 0 && has_state_to_send && server_is_usable(job, server);
 }
 
+static uint32_t interval_ms(const struct loop_job *job, const struct server_view *server)
+{
+    if (job->servers->roster != NULL)
+        return roster_interval_ms(job, server);
+    if (job->run == 0 && server->state == SERVER_ANSWERS) /* a different machine may begin the run */
+        return NO_RUN_INTERVAL_MS;
+    return job->servers->timeout_ms / CHECKS_IN_TIMEOUT;
+}
+
 static bool send_health_check(struct loop_job *job, struct server_view *server)
 {
+    struct roster_message members;
     const struct server_list *servers = job->servers;
     Gradfold__V1__HealthCheck check = GRADFOLD__V1__HEALTH_CHECK__INIT;
     uint64_t deleted[TOMBSTONES_MAX], superseded[TOMBSTONES_MAX];
@@ -66,8 +78,10 @@ static bool send_health_check(struct loop_job *job, struct server_view *server)
     gf_error error;
     server->check.is_registration = false;
     server->check.was_usable = is_in_use(job, server);
-    server->check.due_ms = clock_now_ms() + servers->timeout_ms / CHECKS_IN_TIMEOUT;
+    server->check.due_ms = clock_now_ms() + interval_ms(job, server);
     check.job = job->name;
+    if (servers->roster != NULL)
+        roster_announce(job, server, &members, &check);
     SET(&check, wanted_step, servers->wanted_step);
     /* In an outage, a new connection finds out whether the address has a different server now. */
     if (server->state == SERVER_DUPLICATE && (servers->outage_ms > 0 || !servers_have_usable(job)))
@@ -90,7 +104,7 @@ static bool send_health_check(struct loop_job *job, struct server_view *server)
         SET(&check, has_ended, servers->use == USE_ENDING);
     }
     if (check.has_run && servers->coordinator != NULL) {
-        check.coordinator = servers->coordinator->control->text;
+        check.coordinator = (char *)(uintptr_t)server_title(servers->coordinator);
         check.exclusions = exclusions;
         server_each (other, job->servers) {
             if (check.n_exclusions == REPORTED_FAULTS || !server_has_fault(job, other))
@@ -129,6 +143,7 @@ static void note_process(struct server_view *server, uint32_t id)
     server->is_registered = false;
     server->report.workers = 0;
     server->excluded_until_ms = 0;
+    server->spread_times = server->alone_times = (struct path_times){0};
 }
 
 static bool is_duplicate(struct server_list *servers, const struct server_view *server)
@@ -160,6 +175,23 @@ static void reclaim_name(struct loop_job *job, struct server_view *server)
         any->check.due_ms = 0;
 }
 
+/* The present members come first, because the list may have room for only some addresses. */
+static void learn_members(struct loop_job *job, struct server_view *server,
+                          const Gradfold__V1__HealthCheckResult *result)
+{
+    const Gradfold__V1__Member *own = result->own;
+    if (job->servers->roster != NULL)
+        roster_take_answer(job, server, result);
+    if (own == NULL || own->address == NULL)
+        return;
+    server->report.stage = (gf_stage)MIN((unsigned)own->stage, GF_STAGE_FIRST);
+    snprintf(server->report.member_address, GF_MEMBER_ADDRESS_MAX, "%s", own->address);
+    for (size_t i = 0; i < result->n_announced; i++)
+        addresses_learn(job, result->announced[i]);
+    for (size_t i = 0; i < result->n_known; i++)
+        addresses_learn(job, result->known[i]);
+}
+
 static bool take_report(struct loop_job *job, struct server_view *server,
                         const Gradfold__V1__HealthCheckResult *result)
 {
@@ -171,6 +203,8 @@ static bool take_report(struct loop_job *job, struct server_view *server,
                                             .saved_step = result->saved_step,
                                             .users = result->users,
                                             .workers = result->workers};
+    server->heard_ms = clock_now_ms();
+    learn_members(job, server, result);
     if (result->job_id != job->run) /* the server has lost the run, or has deleted it */
         server->is_registered = false;
     learn_tombstones(job, result->superseded, result->n_superseded, RUN_SUPERSEDED);
@@ -375,13 +409,23 @@ bool health_checks_turn(struct loop_job *job)
     return take_turn(job, true);
 }
 
+/* Most learned addresses of a long job are dead, and some members are behind NAT. */
+static bool is_awaited(const struct server_view *server)
+{
+    if (!server->is_learned)
+        return server->state != SERVER_UNRESPONSIVE;
+    if (server->state == SERVER_UNKNOWN)
+        return clock_now_ms() < server->awaited_until_ms;
+    return server->state == SERVER_ANSWERS;
+}
+
 /* Writes the checks without an answer, and returns their number. */
-static size_t list_open_checks(struct server_list *servers, bool with_unresponsive,
+static size_t list_open_checks(struct server_list *servers, bool with_unawaited,
                                gf_op *ops[static SERVERS_MAX])
 {
     size_t n = 0;
     server_each (server, servers)
-        if (server->check.op != NULL && (with_unresponsive || server->state != SERVER_UNRESPONSIVE))
+        if (server->check.op != NULL && (with_unawaited || is_awaited(server)))
             ops[n++] = server->check.op;
     return n;
 }
@@ -410,7 +454,7 @@ bool health_checks_run_all(struct loop_job *job)
     return await_answers(job);
 }
 
-bool health_checks_wait(struct loop_job *job)
+bool health_checks_poll(struct loop_job *job)
 {
     gf_op *ops[SERVERS_MAX];
     const size_t n = list_open_checks(job->servers, true, ops);
@@ -418,7 +462,12 @@ bool health_checks_wait(struct loop_job *job)
         loop_wait_unwatched(job, ops, n, WAIT_SLICE_MS);
     else if (!loop_pause(job, WAIT_SLICE_MS))
         return false;
-    if (!take_turn(job, true))
+    return take_turn(job, true);
+}
+
+bool health_checks_wait(struct loop_job *job)
+{
+    if (!health_checks_poll(job))
         return false;
     return await_answers(job);
 }

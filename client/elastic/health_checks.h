@@ -23,6 +23,9 @@ bool health_checks_run_all(struct loop_job *job);
 /* Waits for a moment, in which the regular checks continue. */
 bool health_checks_wait(struct loop_job *job);
 
+/* Like health_checks_wait(), but waits for no answer beyond that moment. */
+bool health_checks_poll(struct loop_job *job);
+
 /* Submits the CreateJob for the job's checkpoint part. run: see the message CreateJob. job_id: 0,
  * or the run that the server must have. */
 gf_code checkpoint_part_submit(struct loop_job *job, struct link *link, uint64_t run,

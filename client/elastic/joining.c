@@ -86,9 +86,24 @@ static bool check_run_lives(struct loop_job *job)
 static const struct server_view *find_obstacle(const struct loop_job *job)
 {
     server_each (server, job->servers)
-        if (server->state == SERVER_REFUSES || has_other_run(job, server))
+        if ((server->state == SERVER_REFUSES && !server->is_learned) || has_other_run(job, server))
             return server;
     return NULL;
+}
+
+/* No server has the job, and none allows a new run. The command of a waiting member says why. */
+static bool explain_no_first_machine(struct loop_job *job)
+{
+    const struct server_view *named = job->servers->all;
+    if (job->run != 0 || named->state != SERVER_ANSWERS || server_allows_new_run(named))
+        return true;
+    if (!job->waits_forever)
+        return loop_fail(job, GF_UNAVAILABLE,
+                         "cannot begin job '%s' on %s: only the job's first machine begins it",
+                         job->name, server_title(named));
+    if (named->report.stage != GF_STAGE_WAITING && loop_log_once(job, TOPIC_NO_RUN))
+        loop_log(job, false, "waiting until the first machine has begun job '%s'", job->name);
+    return true;
 }
 
 /* No server can be used. Fails if waiting makes no sense, and else logs the reason once. */
@@ -97,7 +112,7 @@ static bool explain_no_server(struct loop_job *job)
     const struct server_view *obstacle = find_obstacle(job);
     gf_error fault;
     if (obstacle == NULL) /* elastic/health_checks.c logs an outage */
-        return true;
+        return explain_no_first_machine(job);
     server_fault(job, obstacle, &fault);
     if (obstacle->state == SERVER_REFUSES && !job_outwaits(job, fault.code))
         return loop_fail_with(job, &fault);
@@ -157,7 +172,7 @@ static bool confirm_free_name(struct loop_job *job)
 {
     bool has_duplicate = false;
     server_each (server, job->servers)
-        has_duplicate |= server->state == SERVER_DUPLICATE;
+        has_duplicate |= server->state == SERVER_DUPLICATE && !server->is_learned;
     if (job->run != 0 || !has_duplicate || servers_find_absent(job) != NULL)
         return true;
     server_each (server, job->servers) {

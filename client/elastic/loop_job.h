@@ -92,6 +92,7 @@ struct loop_job {
         bool may_have_run; /* the folder has files, which the worker has not read yet */
         uint64_t step;     /* of the newest file that the worker knows; 0: there is none */
         time_t written;    /* when that file was written */
+        uint16_t group;    /* see folder_file.group */
         uint32_t write_ms; /* for the next claim: the duration of a write; 0: there was none */
         uint64_t paused_until_ms; /* after a failed write, the worker takes no ORDER_WRITE */
     } folder;

@@ -130,10 +130,9 @@ bool means_pull(struct loop_job *job, struct means *means, uint64_t step)
     return true;
 }
 
-bool means_wait(struct loop_job *job, struct means *means)
+bool means_wait(struct loop_job *job, struct means *means, uint64_t waited_ms[static SERVERS_MAX])
 {
     const uint64_t since_ms = clock_now_ms();
-    uint64_t waited_ms[SERVERS_MAX] = {0};
     job->servers->awaits_pulls = true;
     for (uint32_t i = 0; i < means->layout->n_chunks; i++) {
         const size_t shard = shard_of_chunk(job->placement->n_shards, means->layout, i);
@@ -142,10 +141,10 @@ bool means_wait(struct loop_job *job, struct means *means)
             job->servers->awaits_pulls = false;
             return placement_fail(job, shard, &error);
         }
-        waited_ms[shard] = MAX(means->pulls[i]->ended_ms, since_ms) - since_ms;
+        const uint64_t ms = MAX(means->pulls[i]->ended_ms, since_ms) - since_ms;
+        waited_ms[shard] = MAX(waited_ms[shard], ms);
     }
     job->servers->awaits_pulls = false;
-    placement_note_times(job, TRANSFER_PULL, waited_ms);
     means_cancel(means);
     return true;
 }

@@ -32,8 +32,9 @@ bool means_keep_copy(struct loop_job *job, struct means *means);
 /* Does nothing if they are pulled already. */
 bool means_pull(struct loop_job *job, struct means *means, uint64_t step);
 
-/* Waits for all chunks of a step that is done. */
-bool means_wait(struct loop_job *job, struct means *means);
+/* Waits for all chunks of a step that is done. waited_ms: zeros, which become the wait for each shard
+ * server */
+bool means_wait(struct loop_job *job, struct means *means, uint64_t waited_ms[static SERVERS_MAX]);
 
 void means_cancel(struct means *means);
 

@@ -6,12 +6,6 @@
 #include <string.h>
 #include <sys/param.h>
 
-enum {
-    SLOW_FACTOR = 4,
-    SLOW_MS_MIN = 500,
-    SLOW_TRANSFERS = 3
-};
-
 bool placement_init(struct loop_job *job, const struct layout *layout)
 {
     job->placement = calloc(1, sizeof *job->placement);
@@ -73,17 +67,9 @@ size_t placement_usable(const struct loop_job *job, uint32_t ids[static SERVERS_
     size_t n = 0;
     server_each (server, job->servers)
         if (server != job->servers->coordinator && server_is_usable(job, server) &&
-            server->report.workers == 0)
+            server->report.workers == 0 && !server->has_handed_over)
             ids[n++] = server->id;
     return n;
-}
-
-static struct server_view *server_with_id(const struct loop_job *job, uint32_t id)
-{
-    server_each (server, job->servers)
-        if (server->id == id && server_is_usable(job, server))
-            return server;
-    return NULL;
 }
 
 /* An address whose id has changed leads to a restarted server, which has lost its chunks. */
@@ -107,28 +93,6 @@ bool placement_fail(struct loop_job *job, size_t shard, const gf_error *error)
     if (job->failure.code == GF_OK && cause == CAUSE_REFUSAL)
         job->servers->refuser = job->placement->shards[shard].server;
     return loop_fail_in_job(job, error);
-}
-
-void placement_note_times(struct loop_job *job, enum transfer_direction direction,
-                          const uint64_t ms[static SERVERS_MAX])
-{
-    const struct placement *placement = job->placement;
-    for (size_t i = 0; placement_is_spread(placement) && i < placement->n_shards; i++) {
-        struct server_view *server = placement->shards[i].server;
-        unsigned *count = &server->slow_transfers[direction];
-        uint64_t others_ms = 0;
-        for (size_t k = 0; k < placement->n_shards; k++)
-            others_ms = k != i ? MAX(others_ms, ms[k]) : others_ms;
-        if (*count == SLOW_TRANSFERS) /* the warning was logged */
-            continue;
-        *count = ms[i] > MAX(SLOW_FACTOR * others_ms, SLOW_MS_MIN) ? *count + 1 : 0;
-        if (*count == SLOW_TRANSFERS)
-            loop_log(job, true,
-                     "%s slows each step: a %s takes %" PRIu64 " ms there, and at most %" PRIu64
-                     " ms on the other servers. Repair its link, or stop that server",
-                     server->control->text, direction == TRANSFER_PUSH ? "push" : "pull", ms[i],
-                     others_ms);
-    }
 }
 
 /* -- Creating the parts -- */
@@ -253,6 +217,15 @@ static bool create_parts(struct loop_job *job, const struct layout *layout,
 
 /* -- A new placement -- */
 
+/* Should the user expect the job to use the server at this address? */
+static bool is_countable(const struct loop_job *job, const struct server_view *server)
+{
+    if (server->is_learned)
+        return server->state == SERVER_ANSWERS;
+    return server->state != SERVER_DUPLICATE &&
+           (server->id != 0 || !server_name_answers(job, server));
+}
+
 static void log_shards(struct loop_job *job)
 {
     struct placement *placement = job->placement;
@@ -265,14 +238,13 @@ static void log_shards(struct loop_job *job)
         return;
     placement->logged_servers = key;
     server_each (server, job->servers)
-        n_servers += server->state != SERVER_DUPLICATE &&
-                     (server->id != 0 || !server_name_answers(job, server));
+        n_servers += is_countable(job, server);
     for (size_t i = COORDINATOR + 1; i < placement->n_shards; i++)
         snprintf(others + strlen(others), sizeof others - strlen(others), ", %s",
-                 placement->shards[i].server->control->text);
+                 server_title(placement->shards[i].server));
     if (n_servers > 1)
         loop_log(job, false, "job '%s' uses %zu of %zu servers: %s (the coordinator)%s", job->name,
-                 placement->n_shards, n_servers, job->control->text, others);
+                 placement->n_shards, n_servers, server_title(job->servers->target), others);
 }
 
 static void replace_placement(struct loop_job *job, const struct layout *layout,
@@ -282,6 +254,8 @@ static void replace_placement(struct loop_job *job, const struct layout *layout,
     uint32_t nodes[SERVERS_MAX] = {0};
     placement->id = message->id;
     placement->first_mean = 0;
+    placement->has_push_times = false;
+    placement->exchange_times = (struct recent_times){0};
     snprintf(placement->part_name, sizeof placement->part_name, "means-%016" PRIx64, message->id);
     placement->n_shards = 1 + message->n_servers;
     placement->shards[COORDINATOR].part_id = 0;
@@ -310,7 +284,7 @@ bool placement_adopt(struct loop_job *job, const struct layout *layout,
         replace_placement(job, layout, message);
     placement->shards[COORDINATOR].server_id = job->servers->coordinator->id;
     for (size_t i = 0; i < placement->n_shards; i++)
-        placement->shards[i].server = server_with_id(job, placement->shards[i].server_id);
+        placement->shards[i].server = servers_find_usable(job, placement->shards[i].server_id);
     if (!placement_is_usable(job))
         return loop_fail_as_loss(job, "a shard server is lost");
     job->servers->placement = placement->id;

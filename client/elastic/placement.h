@@ -24,6 +24,7 @@ struct placement {
         uint32_t server_id;
         struct server_view *server; /* NULL: no server of the list has that id */
         uint64_t part_id;           /* 0: the worker has not created or checked the part */
+        uint64_t push_ms;           /* of the last whole push */
     } shards[SERVERS_MAX];
     size_t n_shards;
     uint32_t *first_nodes; /* for each chunk, where it begins in the part of its shard server */
@@ -32,6 +33,10 @@ struct placement {
     bool is_in_use;          /* in a step: the loss of a shard server ends the worker's waits */
     bool is_invalid;         /* a shard server has lost its part, which the next claim reports */
     uint64_t logged_servers; /* identifies the servers that the last log line has named */
+
+    /* See elastic/path_times.h. */
+    bool has_push_times; /* a whole push has ended since the last exchange */
+    struct recent_times exchange_times;
 };
 
 /* Where a chunk goes. */
@@ -82,11 +87,6 @@ bool placement_is_usable(const struct loop_job *job);
 
 /* Like loop_fail_in_job(), for a request to a shard server. */
 bool placement_fail(struct loop_job *job, size_t shard, const gf_error *error);
-
-/* Warns of a shard server that is much slower than all others, several times in a row.
- * ms: how long each shard server has taken for its chunks of one gradient */
-void placement_note_times(struct loop_job *job, enum transfer_direction direction,
-                          const uint64_t ms[static SERVERS_MAX]);
 
 /* Describes a slice of the layout as a node of the job. */
 void placement_describe_node(const struct layout *layout, size_t slice, Gradfold__V1__Node *node);

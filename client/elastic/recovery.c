@@ -333,6 +333,8 @@ static bool follow_orders(gf_loop *loop, Gradfold__V1__Want want, struct packed_
             return fetch_checkpoint(loop, source, want, view);
         if (!step_ask(job, &loop->work, want, digest, &order))
             return false;
+        if (order == ORDER(MOVE))
+            return failover_follow_handover(job, loop->work.successor);
         if (order == ORDER(LOAD))
             return fetch_checkpoint(loop, job->servers->coordinator, want, view);
         if (fulfils_want(order, want)) {

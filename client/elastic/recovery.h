@@ -7,6 +7,7 @@
  *      ORDER_SAVE   upload the state
  *      ORDER_WRITE  write the state to the checkpoint folder
  *      ORDER_LOAD   fetch the checkpoint
+ *      ORDER_MOVE   go back to 1, and choose the coordinator that the answer names
  *      ORDER_START  begin the step, on the placement that the answer names
  *
  * Within a step the program may have changed its state. So the state is then neither hashed nor

@@ -37,6 +37,17 @@ static void copy_result_to(gf_loop *loop, struct server_view *server, struct pac
     loop_forget_failure(job);
 }
 
+/* A member says whether it stays. Of other servers, no worker knows that. */
+static bool job_goes_on(const struct loop_job *job)
+{
+    server_each (server, job->servers) {
+        const bool stays = server->report.stage >= GF_STAGE_JOINED;
+        if (server_is_usable(job, server) && stays && server->report.workers > 0)
+            return true;
+    }
+    return false;
+}
+
 static bool replicate_result(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
@@ -45,6 +56,8 @@ static bool replicate_result(gf_loop *loop)
     if (!health_checks_run_all(job))
         return false;
     servers_note_progress(job);
+    if (!loop->loaded.is_result && job_goes_on(job)) /* the copies would only fill the links */
+        return true;
     server_each (server, job->servers) {
         if (loop_has_failed(loop))
             break;

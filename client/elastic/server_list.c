@@ -7,7 +7,8 @@
 #include "link/report.h"
 
 enum {
-    EXCLUSION_MS_MAX = 10 * 60 * 1000
+    EXCLUSION_MS_MAX = 10 * 60 * 1000,
+    LOST_MEMBER_MS = 60 * 1000 /* so long, the silence of a member's server is reported */
 };
 
 void servers_set_target(struct loop_job *job, struct server_view *server)
@@ -46,13 +47,40 @@ static bool server_is_excluded(const struct server_view *server)
            (server->has_restarted && server->report.workers == 0);
 }
 
+bool server_allows_new_run(const struct server_view *server)
+{
+    const gf_stage stage = server->report.stage;
+    return !server->is_learned && (stage == GF_STAGE_ABSENT || stage == GF_STAGE_FIRST);
+}
+
 /* A worker with a state uses a server only after it has registered its run there. Otherwise a new
  * worker could find the name free on that server. A new worker needs a server that knows the run. */
+static bool suits_run(const struct loop_job *job, const struct server_view *server)
+{
+    if (job->has_state)
+        return server->is_registered;
+    if (job->run != 0)
+        return server->report.run == job->run;
+    return server_allows_new_run(server) || job->folder.may_have_run;
+}
+
 bool server_is_usable(const struct loop_job *job, const struct server_view *server)
 {
-    const bool has_run =
-        job->has_state ? server->is_registered : job->run == 0 || server->report.run == job->run;
-    return server->state == SERVER_ANSWERS && has_run && !server_is_excluded(server);
+    return server->state == SERVER_ANSWERS && suits_run(job, server) && !server_is_excluded(server);
+}
+
+struct server_view *servers_find_usable(const struct loop_job *job, uint32_t id)
+{
+    server_each (server, job->servers)
+        if (server->id == id && server_is_usable(job, server))
+            return server;
+    return NULL;
+}
+
+const char *server_title(const struct server_view *server)
+{
+    const char *address = server->report.member_address;
+    return address[0] != '\0' ? address : server->control->text;
 }
 
 bool servers_have_usable(const struct loop_job *job)
@@ -84,7 +112,7 @@ const struct server_view *servers_find_absent(const struct loop_job *job)
 {
     const struct server_view *absent = NULL;
     server_each (server, job->servers)
-        if (!server_name_answers(job, server) &&
+        if (!server->is_learned && !server_name_answers(job, server) &&
             (absent == NULL || server->state == SERVER_REFUSES))
             absent = server;
     return absent;
@@ -107,7 +135,7 @@ void server_exclude(struct loop_job *job, struct server_view *server, const gf_e
 void servers_note_progress(struct loop_job *job)
 {
     server_each (server, job->servers)
-        server->has_restarted = false;
+        server->has_restarted = server->has_handed_over = false;
 }
 
 static bool has_foreign_run(const struct loop_job *job, const struct server_view *server)
@@ -117,10 +145,14 @@ static bool has_foreign_run(const struct loop_job *job, const struct server_view
 }
 
 /* An address at which no server has ever answered is no fault if its name has a good one. For
- * example, localhost also has an IPv6 address. */
+ * example, localhost also has an IPv6 address. A member may be behind NAT, or gone for good. */
 bool server_has_fault(const struct loop_job *job, const struct server_view *server)
 {
-    if (server->state == SERVER_UNRESPONSIVE || server->state == SERVER_REFUSES)
+    const bool is_out = server->state == SERVER_UNRESPONSIVE || server->state == SERVER_REFUSES;
+    if (is_out && server->is_learned)
+        return server->report.stage >= GF_STAGE_JOINED &&
+               clock_now_ms() < server->heard_ms + LOST_MEMBER_MS;
+    if (is_out)
         return server->id != 0 || !server_name_answers(job, server);
     return clock_now_ms() < server->excluded_until_ms || has_foreign_run(job, server);
 }

@@ -6,8 +6,11 @@
 #pragma once
 
 #include "elastic/loop_job.h"
+#include "elastic/times.h"
+#include "gradfold/member.h"
 
 enum {
+    SUSPECT_MS = 1500, /* a healthy server answers sooner, also a claim that waits */
     TIMEOUT_MS_MIN = 5000,
     TIMEOUT_MS_MAX = 60000
 };
@@ -29,11 +32,14 @@ struct server_report {
     uint64_t saved_step;
     uint32_t users;
     uint32_t workers;
+    gf_stage stage; /* of the server's member; GF_STAGE_ABSENT: no member runs the server */
+    char member_address[GF_MEMBER_ADDRESS_MAX];
 };
 
-enum transfer_direction {
-    TRANSFER_PUSH,
-    TRANSFER_PULL
+/* Times of exchanges with one server: see elastic/path_times.h. */
+struct path_times {
+    struct recent_times scaled;
+    uint64_t valid_until_ms;
 };
 
 /* One address of a server. */
@@ -42,6 +48,10 @@ struct server_view {
     struct link *data[1 + LINK_THREADS_MAX]; /* for checkpoints, and then one for each I/O thread */
     size_t name;    /* the entry of the user's list that has given the address */
     bool is_listed; /* the last lookup of that name has returned the address */
+    /* The address is a member's, from the answer of a server. `name` is then of no other server. */
+    bool is_learned;
+    uint64_t awaited_until_ms; /* so long a worker waits for the first answer of a learned address */
+    uint64_t heard_ms;         /* when the server last answered, or its member was present */
 
     enum server_state state;
     uint32_t id;    /* link_activity.process_id; 0: no server has answered here */
@@ -66,7 +76,8 @@ struct server_view {
     uint32_t exclusion_ms; /* the length of the last exclusion */
     bool has_restarted;    /* since the worker's last step */
     bool is_fault_logged;
-    unsigned slow_transfers[2]; /* in a row, for each enum transfer_direction */
+    bool has_handed_over; /* has sent the worker to a successor since the worker's last step */
+    struct path_times spread_times, alone_times;
 };
 
 /* What the worker does with its servers. */
@@ -84,7 +95,9 @@ struct server_list {
     struct server_view *coordinator; /* NULL: none is chosen yet */
     struct server_view *target;      /* gets the requests: the coordinator, except for a copy */
     struct server_view *refuser; /* the shard server that has caused the failure; NULL: target */
+    uint32_t successor;          /* the id that the last ORDER_MOVE has named; 0: it is done */
     enum server_use use;
+    struct roster *roster; /* see elastic/roster.h; NULL: the caller is no gf_member */
 
     uint32_t timeout_ms;
     uint32_t away_ms;     /* for how long the program usually computes without a call on the loop */
@@ -123,13 +136,22 @@ bool server_is_usable(const struct loop_job *job, const struct server_view *serv
 
 bool servers_have_usable(const struct loop_job *job);
 
+/* NULL: no usable server has that id. */
+struct server_view *servers_find_usable(const struct loop_job *job, uint32_t id);
+
+/* Does the server's member, if it has one, allow a new run? */
+bool server_allows_new_run(const struct server_view *server);
+
+/* The address for people. That of a member tells more than its address on this machine. */
+const char *server_title(const struct server_view *server);
+
 /* The server's run of the job. 0: it has none, or one with a tombstone, or does not answer. */
 uint64_t server_live_run(const struct loop_job *job, const struct server_view *server);
 
 /* Does a server answer at any address of this server's name? */
 bool server_name_answers(const struct loop_job *job, const struct server_view *server);
 
-/* A server whose name has no address that answers. NULL: each name has one. */
+/* A server whose name in the user's list has no address that answers. NULL: each name has one. */
 const struct server_view *servers_find_absent(const struct loop_job *job);
 
 /* Excludes the server for a time that doubles with each exclusion. */

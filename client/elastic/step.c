@@ -8,6 +8,7 @@
 #include <unistd.h>
 
 #include "access/environment.h"
+#include "elastic/path_times.h"
 #include "link/clock.h"
 
 enum {
@@ -204,6 +205,7 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
     Gradfold__V1__Request *request = REQUEST(claim, CLAIM, &claim);
     struct assignment held[UPLOADS];
     uint32_t servers[SERVERS_MAX];
+    struct path_message paths;
     gf_error error;
     gf_op_free(step->claim);
     step->claim = NULL;
@@ -246,6 +248,8 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
     report_folder(job, &claim);
     claim.servers = servers;
     claim.n_servers = placement_usable(job, servers);
+    if (want == WANT(STEP) || want == WANT(RESUME) || want == WANT(RESULT))
+        path_times_report(job, &paths, &claim);
     if (loop_submit(job, job->control, request, &step->claim, &error) != GF_OK)
         return loop_fail_with(job, &error);
     return true;
@@ -319,6 +323,7 @@ static gf_op *claim_wait(struct loop_job *job, struct step *step)
     if (result->order == ORDER(COMPUTE))
         job->placement->first_mean = result->first_mean;
     step->is_reporter = result->is_reporter;
+    step->successor = result->successor;
     job->saved_step = MAX(job->saved_step, step->newest.position.step);
     return op;
 }
@@ -420,9 +425,13 @@ static void forget_old_times(struct step *step)
 
 static bool receive_means(struct loop_job *job, struct step *step)
 {
+    uint64_t waited_ms[SERVERS_MAX] = {0};
     if (!means_pull(job, &step->means, step->number))
         return false;
-    return means_wait(job, &step->means);
+    if (!means_wait(job, &step->means, waited_ms))
+        return false;
+    path_times_note_exchange(job, waited_ms, step->n_workers);
+    return true;
 }
 
 static bool take_means(struct loop_job *job, struct step *step)

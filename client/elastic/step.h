@@ -73,6 +73,7 @@ struct step {
     struct checkpoint_head newest; /* at the last answer */
     uint32_t n_workers;            /* at the last answer */
     bool is_reporter;              /* at the last answer */
+    uint32_t successor;            /* of the last answer, if that was ORDER_MOVE */
     struct recent_times microbatch_times;
     struct recent_times pause_times; /* from ORDER_DONE to the next claim for work */
     uint64_t done_us;                /* when ORDER_DONE came; 0: the pause is measured */

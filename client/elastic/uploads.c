@@ -2,8 +2,10 @@
 
 #include <inttypes.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/param.h>
 
+#include "elastic/path_times.h"
 #include "link/clock.h"
 #include "link/report.h"
 
@@ -308,7 +310,7 @@ static void note_end(struct loop_job *job, struct uploads *uploads, const struct
         recent_times_add(&uploads->assignment_times, (ended_ms - begun_ms) * 1000);
     if (!upload->is_cut) {
         recent_times_add(&uploads->whole_times, (ended_ms - begun_ms) * 1000);
-        placement_note_times(job, TRANSFER_PUSH, upload->shard_ms);
+        path_times_note_push(job, upload->shard_ms);
     }
     uploads->ended_ms = MAX(uploads->ended_ms, ended_ms);
     if (uploads->unanswered_bytes == 0 && uploads->answered_bytes > 0)
@@ -328,7 +330,8 @@ static bool upload_collect(struct loop_job *job, struct uploads *uploads, struct
         uploads->answered_bytes += code != GF_CLIENT_CANCELLED ? push.bytes : 0;
         if (gf_op_test(push.op)) {
             upload->answered_ms = MAX(upload->answered_ms, push.op->ended_ms);
-            upload->shard_ms[push.shard] = push.op->ended_ms - upload->begun_ms;
+            upload->shard_ms[push.shard] =
+                MAX(upload->shard_ms[push.shard], push.op->ended_ms - upload->begun_ms);
         }
         if (!upload_is_running(upload) && upload->commit_marker != COMMIT_MARKER_PUSHED &&
             gf_op_test(push.op))
@@ -383,6 +386,7 @@ static struct upload *upload_begin(struct uploads *uploads, struct upload *uploa
     upload->step = step;
     upload->is_withdrawn = upload->is_cut = false;
     upload->commit_marker = COMMIT_MARKER_NONE;
+    memset(upload->shard_ms, 0, sizeof upload->shard_ms);
     upload->answered_ms = upload->begun_ms = clock_now_ms();
     if (uploads->unanswered_bytes == 0) {
         uploads->sending_since_ms = upload->begun_ms;

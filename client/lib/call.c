@@ -137,7 +137,10 @@ struct link_activity call_activity(gf_client *client, const struct link *link)
     if (server->server_id != 0)
         activity.process_id =
             (uint32_t)xxh3(&server->started_us, sizeof server->started_us, server->server_id) | 1;
+    activity.disk_id = server->server_id;
     activity.is_connected = link->state == LINK_READY;
+    activity.shares_memory = link->shared;
+    activity.is_on_this_host = link->is_on_this_host;
     activity.is_refused = link->is_refused;
     note_requests(&activity, &link->queue);
     note_requests(&activity, &link->awaiting);

@@ -35,7 +35,10 @@ void call_disconnect(gf_client *client, struct link *link);
 /* A snapshot of a link, from which a caller can tell whether its requests advance. */
 struct link_activity {
     uint32_t process_id;     /* differs for each server and each restart; 0: none has answered */
+    uint32_t disk_id;        /* like process_id, but stays with the server's state directory */
     bool is_connected;       /* to the server with that id */
+    bool shares_memory;      /* with that server */
+    bool is_on_this_host;    /* the address is one of this host, which may be a tunnel */
     bool is_refused;         /* no program listens at the address */
     uint64_t oldest_request; /* identifies the oldest request without an answer; 0: none */
     bool has_only_pulls;     /* all those requests are pulls, which may wait for other workers */

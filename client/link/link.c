@@ -231,6 +231,7 @@ static void link_greeting_ends(struct link *link, uint64_t now_ms)
     request_free(link->greeting);
     link->greeting = NULL;
     link->server = answer;
+    link->is_on_this_host = link->shared || dial_is_local(link->stream.fd);
     if ((answer.lossless && !link_begin_sections(link)) || link_change_to_unix(link, now_ms))
         return;
     trace(link, "connected to gradfoldd %s, %s shared memory, %s TLS", answer.version,

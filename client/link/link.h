@@ -102,6 +102,7 @@ struct link {
     /* The TCP connection, kept open while the server's Unix socket is tried. */
     struct stream tcp;
     bool shared;                /* the server and this process share memory */
+    bool is_on_this_host;       /* the last connection led to this host, which may be a tunnel */
     bool locked_out;            /* this user may not use the Unix socket of a server on this host */
     bool send_blocked;          /* the socket accepts no more bytes at the moment */
     bool proven;                /* the server has answered more than the greeting */

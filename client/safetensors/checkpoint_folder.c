@@ -13,6 +13,7 @@
 enum {
     KEPT_NEWEST = 3,
     KEPT_HOURS = 2,
+    KEPT_GROUPS = 2, /* one that is cut off, and a former coordinator of the writer's own group */
     HOUR_SECONDS = 3600
 };
 
@@ -49,8 +50,9 @@ static char *format_file_name(const struct folder_file *file, char name[static N
 {
     if (folder_file_is_checkpoint(file))
         snprintf(name, NAME_MAX,
-                 "%s-%08" PRIu64 "-%016" PRIx64 "-%08" PRIx32 "-%" PRIu64 ".safetensors",
-                 kind_names[file->kind], file->step, file->run, file->nonce, file->bytes);
+                 "%s-%08" PRIu64 "-%016" PRIx64 "-%04x%04x-%" PRIu64 ".safetensors",
+                 kind_names[file->kind], file->step, file->run, file->group, file->nonce,
+                 file->bytes);
     else
         snprintf(name, NAME_MAX, "%s-%016" PRIx64, kind_names[file->kind], file->run);
     return name;
@@ -73,7 +75,9 @@ static bool parse_file_name(const char *name, struct folder_file *file)
         if (folder_file_is_checkpoint(file))
             file->step = number_after_dash(&at, 10);
         file->run = number_after_dash(&at, 16);
-        file->nonce = (uint32_t)number_after_dash(&at, 16);
+        const uint64_t tag = number_after_dash(&at, 16);
+        file->group = (uint16_t)(tag >> 16);
+        file->nonce = (uint16_t)tag;
         file->bytes = number_after_dash(&at, 10);
         if (strcmp(name, format_file_name(file, again)) == 0)
             return file->run != 0;
@@ -273,6 +277,34 @@ static bool is_first_of_its_hour(const struct job_folder *folder, const struct f
     return true;
 }
 
+static bool is_newest_of_other_group(const struct job_folder *folder, const struct folder_file *file,
+                                     const struct folder_file *own)
+{
+    if (file->kind != FILE_STEP || file->run != own->run || file->group == own->group)
+        return false;
+    for (const struct folder_file *later = folder->files; later < file; later++)
+        if (later->run == file->run && later->group == file->group && later->is_complete)
+            return false;
+    return file->is_complete;
+}
+
+/* In a partition, two groups of workers write to the folder, and the faster one would delete each
+ * file of the other. No listing shows which groups still train, so those that wrote last are spared. */
+static bool is_spared_for_other_group(const struct job_folder *folder,
+                                      const struct folder_file *file, const struct folder_file *own)
+{
+    unsigned n_later = 0;
+    if (!is_newest_of_other_group(folder, file, own))
+        return false;
+    for (const struct folder_file *other = folder->files; other < folder->files + folder->n_files;
+         other++) {
+        const bool is_later =
+            other->modified > file->modified || (other->modified == file->modified && other < file);
+        n_later += is_later && is_newest_of_other_group(folder, other, own);
+    }
+    return n_later < KEPT_GROUPS;
+}
+
 /* A mount with a cache deletes at once, and uploads later. So besides the newest files, some stay
  * that are old enough to have arrived. */
 int job_folder_prune(const struct job_folder *folder, const struct folder_file *added,
@@ -289,15 +321,16 @@ int job_folder_prune(const struct job_folder *folder, const struct folder_file *
             continue;
         const bool stands_for_hour =
             file->is_complete && is_first_of_its_hour(folder, file) && n_hours++ < KEPT_HOURS;
-        if (n_newer >= KEPT_NEWEST && !stands_for_hour && file->step != kept_step)
+        const bool is_kept = n_newer < KEPT_NEWEST || stands_for_hour || file->step == kept_step;
+        if (!is_kept && !is_spared_for_other_group(folder, file, added))
             delete_path(job_folder_path(folder, file, path), &failure);
         n_newer += file->is_complete;
     }
     return failure;
 }
 
-int job_folder_make_room(const struct job_folder *folder, const struct folder_file *wanted,
-                         uint64_t kept_step, size_t *n_deleted)
+static int delete_all_but_newest(const struct job_folder *folder, const struct folder_file *wanted,
+                                 uint64_t kept_step, bool spares_groups, size_t *n_deleted)
 {
     char path[PATH_MAX];
     bool has_kept_newest = false;
@@ -306,12 +339,22 @@ int job_folder_make_room(const struct job_folder *folder, const struct folder_fi
         const struct folder_file *file = &folder->files[i];
         if (!is_earlier_in_run(file, wanted))
             continue;
+        const bool is_spared = spares_groups && is_spared_for_other_group(folder, file, wanted);
         if (file->is_complete && !has_kept_newest)
             has_kept_newest = true;
-        else if (file->step != kept_step)
+        else if (file->step != kept_step && !is_spared)
             *n_deleted += delete_path(job_folder_path(folder, file, path), &failure);
     }
     return failure;
+}
+
+int job_folder_make_room(const struct job_folder *folder, const struct folder_file *wanted,
+                         uint64_t kept_step, size_t *n_deleted)
+{
+    const int failure = delete_all_but_newest(folder, wanted, kept_step, true, n_deleted);
+    if (failure != 0 || *n_deleted > 0)
+        return failure;
+    return delete_all_but_newest(folder, wanted, kept_step, false, n_deleted);
 }
 
 /* The tombstone comes first, so that an interrupted deletion leaves no older state to resume. */

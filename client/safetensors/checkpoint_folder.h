@@ -1,7 +1,7 @@
 /* The files of one job in a checkpoint folder:
  *
- *     FOLDER/JOB/step-STEP-RUN-NONCE-BYTES.safetensors    a checkpoint
- *     FOLDER/JOB/last-STEP-RUN-NONCE-BYTES.safetensors    one with which a program has ended the job
+ *     FOLDER/JOB/step-STEP-RUN-TAG-BYTES.safetensors      a checkpoint; TAG is its group and a nonce
+ *     FOLDER/JOB/last-STEP-RUN-TAG-BYTES.safetensors      one with which a program has ended the job
  *     FOLDER/JOB/deleted-RUN, superseded-RUN              tombstones
  *     FOLDER/JOB/no-checkpoint-yet                        the marker of a job before its first file
  *     FOLDER/JOB/probe-NONCE                              exists only for a moment
@@ -34,7 +34,8 @@ struct folder_file {
     uint64_t run;
     /* Only for checkpoints. */
     uint64_t step;
-    uint32_t nonce;
+    uint16_t group; /* is equal for the files of workers that have the same coordinator */
+    uint16_t nonce;
     uint64_t bytes;
     bool is_complete;
     time_t modified;
@@ -80,12 +81,12 @@ int job_folder_add_marker(const struct job_folder *folder);
 int job_folder_refresh(struct job_folder *folder);
 
 /* Deletes the marker, and the listed checkpoints that `added` has made useless. One of `kept_step`
- * stays. Returns the errno of the last deletion that has failed. */
+ * stays, and so do the newest of two other groups. Returns the errno of the last deletion that has failed. */
 int job_folder_prune(const struct job_folder *folder, const struct folder_file *added,
                      uint64_t kept_step);
 
 /* For a full folder: deletes the listed checkpoints before `wanted`, except the newest complete one
- * and those of `kept_step`. Counts them, and returns like job_folder_prune(). */
+ * and those of `kept_step`. The newest of other groups go last. Counts them, and returns like job_folder_prune(). */
 int job_folder_make_room(const struct job_folder *folder, const struct folder_file *wanted,
                          uint64_t kept_step, size_t *n_deleted);
 

@@ -1,0 +1,93 @@
+#include "elastic/path_times.h"
+
+#include <sys/param.h>
+
+#include "link/clock.h"
+
+enum {
+    TIMES_MIN = 2, /* the first exchange with a server also makes its connections */
+    /* A trial of a slow server costs two exchanges, which must be a small part of all time. */
+    VALID_MS_MIN = 10 * 60 * 1000,
+    VALID_EXCHANGES = 100
+};
+
+/* An address of this host can be a tunnel. The server of a member has no tunnel to its own machine. */
+static bool is_local(const struct loop_job *job, const struct server_view *server)
+{
+    const struct link_activity activity = call_activity(job->client, server->control);
+    const bool is_of_member = server->report.stage != GF_STAGE_ABSENT;
+    return activity.shares_memory || (is_of_member && activity.is_on_this_host);
+}
+
+void path_times_note_push(struct loop_job *job, const uint64_t ms[static SERVERS_MAX])
+{
+    struct placement *placement = job->placement;
+    for (size_t i = 0; i < placement->n_shards; i++)
+        placement->shards[i].push_ms = ms[i];
+    placement->has_push_times = true;
+}
+
+static void add_path_time(struct path_times *times, uint64_t ms, uint64_t scaled_us)
+{
+    const uint64_t now_ms = clock_now_ms();
+    if (now_ms >= times->valid_until_ms)
+        times->scaled = (struct recent_times){0};
+    recent_times_add(&times->scaled, scaled_us);
+    times->valid_until_ms = now_ms + MAX(VALID_EXCHANGES * ms, VALID_MS_MIN);
+}
+
+/* Without a push, the means may have come long before the wait, and each server would seem fast. */
+void path_times_note_exchange(struct loop_job *job, const uint64_t waited_ms[static SERVERS_MAX],
+                              uint32_t n_workers)
+{
+    struct placement *placement = job->placement;
+    uint64_t longest_ms = 0;
+    if (!placement->has_push_times)
+        return;
+    placement->has_push_times = false;
+    for (size_t i = 0; i < placement->n_shards; i++) {
+        struct server_view *server = placement->shards[i].server;
+        const uint64_t ms = MAX(placement->shards[i].push_ms + waited_ms[i], 1);
+        if (is_local(job, server))
+            continue;
+        longest_ms = MAX(longest_ms, ms);
+        add_path_time(placement_is_spread(placement) ? &server->spread_times : &server->alone_times,
+                      ms, ms * 1000 * placement->n_shards / MAX(n_workers, 1));
+    }
+    if (longest_ms > 0)
+        recent_times_add(&placement->exchange_times, longest_ms * 1000);
+}
+
+/* 0: too little is measured. */
+static uint64_t settled_time(const struct recent_times *times)
+{
+    return times->count >= TIMES_MIN ? recent_times_usual(times) : 0;
+}
+
+static uint32_t valid_time_us(const struct path_times *times)
+{
+    if (clock_now_ms() >= times->valid_until_ms)
+        return 0;
+    return (uint32_t)MIN(settled_time(&times->scaled), UINT32_MAX);
+}
+
+void path_times_report(const struct loop_job *job, struct path_message *memory,
+                       Gradfold__V1__Claim *claim)
+{
+    claim->paths = memory->list;
+    server_each (server, job->servers) {
+        const bool is_coordinator = server == job->servers->coordinator;
+        if (!is_coordinator && (server->has_handed_over || !server_is_usable(job, server)))
+            continue;
+        Gradfold__V1__ServerPath *path = &memory->paths[claim->n_paths];
+        claim->paths[claim->n_paths++] = path;
+        gradfold__v1__server_path__init(path);
+        SET(path, server, is_coordinator ? 0 : server->id);
+        SET(path, is_local, is_local(job, server));
+        SET(path, spread_us, valid_time_us(&server->spread_times));
+        SET(path, alone_us, valid_time_us(&server->alone_times));
+        if (server->report.stage != GF_STAGE_ABSENT)
+            SET(path, stage, (Gradfold__V1__Stage)server->report.stage);
+    }
+    SET(claim, exchange_ms, whole_ms(settled_time(&job->placement->exchange_times)));
+}

@@ -1,0 +1,24 @@
+/* How long a worker's exchanges take with each server. The coordinator leaves out slow servers by
+ * these times: see the message ServerPath.
+ *
+ * An exchange is a whole push, and the wait for the means after the end of that step. The workers keep
+ * the times, so they outlive a coordinator. A time expires, so that a server that was left out gets a
+ * new trial. */
+#pragma once
+
+#include "elastic/placement.h"
+
+/* Memory for the paths in one claim. */
+struct path_message {
+    Gradfold__V1__ServerPath paths[SERVERS_MAX], *list[SERVERS_MAX];
+};
+
+/* ms: how long each shard server has taken for its chunks of a whole push */
+void path_times_note_push(struct loop_job *job, const uint64_t ms[static SERVERS_MAX]);
+
+/* waited_ms: for the means of each shard server. n_workers: of the job */
+void path_times_note_exchange(struct loop_job *job, const uint64_t waited_ms[static SERVERS_MAX],
+                              uint32_t n_workers);
+
+void path_times_report(const struct loop_job *job, struct path_message *memory,
+                       Gradfold__V1__Claim *claim);
