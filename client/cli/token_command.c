@@ -2,7 +2,9 @@
  *
  * A new token comes from a wider one: that of --from or of the environment, else the root token of
  * the server on this machine. */
+#include <errno.h>
 #include <inttypes.h>
+#include <openssl/hmac.h>
 #include <openssl/rand.h>
 #include <stdlib.h>
 #include <string.h>
@@ -20,7 +22,9 @@
 enum {
     MONTH_S = 30 * 86400,
     SECRETS_WAIT_MS = 3000, /* how long to wait for the secrets of a server that has just started */
-    SECRETS_POLL_MS = 20
+    SECRETS_POLL_MS = 20,
+    SECRET_CHARACTERS_MIN = 32,
+    SECRET_CHARACTERS_MAX = 1024
 };
 
 static const char *const role_words[] = {"metrics", "reader", "worker", "admin", NULL};
@@ -81,6 +85,10 @@ const struct command_option token_options[] = {
      .variable = "GRADFOLDD_IDENTITY",
      .help = "directory with the server's secrets, as gradfoldd --identity"},
     {.name = "all", .kind = OPTION_SWITCH, .help = "revoke: all tokens that were ever made"},
+    {.name = "from-secret",
+     .kind = OPTION_SWITCH,
+     .help = "init: derive the key and the root token from one line of standard input;\n"
+             "replaces a different identity in DIR"},
     {.name = "quiet",
      .letter = 'q',
      .kind = OPTION_SWITCH,
@@ -361,32 +369,90 @@ static enum exit_status revoke_tokens(const struct command_line *line)
 
 /* -- init -- */
 
-/* Makes the secrets before a server starts: for several servers, or for a Secret of Kubernetes. */
-static enum exit_status init_folder(const struct command_line *line)
+static enum code read_pin_of_folder(const char *folder, unsigned char pin[static PIN_BYTES],
+                                    struct error *error)
+{
+    const char *path = path_in(folder, IDENTITY_FILE);
+    struct credentials *credentials =
+        credentials_new(&(struct credentials_files){.certificate = path, .key = path}, error);
+    if (credentials == NULL)
+        return error->code;
+    credentials_pin(credentials, pin);
+    credentials_free(credentials);
+    return CODE_OK;
+}
+
+static enum code make_random_secrets(const char *folder, struct error *error)
 {
     bool made;
     unsigned char pin[PIN_BYTES];
+    if (identity_open(folder, &made, error) != CODE_OK)
+        return error->code;
+    if (read_pin_of_folder(folder, pin, error) != CODE_OK)
+        return error->code;
+    struct authenticator *authenticator = authenticator_new(folder, pin, error);
+    if (authenticator == NULL)
+        return error->code;
+    authenticator_free(authenticator);
+    return CODE_OK;
+}
+
+/* Each use has its own label, so the root token reveals neither the secret nor the TLS key. */
+static bool derive_key(const char *secret, const char *label,
+                       unsigned char key[static TOKEN_KEY_BYTES])
+{
+    return HMAC(EVP_sha256(), secret, (int)strlen(secret), (const unsigned char *)label,
+                strlen(label), key, NULL) != NULL;
+}
+
+static enum code derive_secrets(const char *folder, const char *secret, struct error *error)
+{
+    bool made;
+    unsigned char seed[IDENTITY_SEED_BYTES];
+    unsigned char key[TOKEN_KEY_BYTES];
+    unsigned char pin[PIN_BYTES];
+    char wanted[TOKEN_TEXT_MAX];
+    char present[TOKEN_TEXT_MAX];
+    if (!derive_key(secret, "gradfold tls key 1", seed) ||
+        !derive_key(secret, "gradfold root token 1", key))
+        return error_set(error, CODE_UNAVAILABLE, "OpenSSL cannot compute HMAC-SHA-256");
+    if (identity_from_seed(folder, seed, &made, error) != CODE_OK)
+        return error->code;
+    if (made && unlink(path_in(folder, REVOKED_FILE)) != 0 && errno != ENOENT)
+        return error_system(error, "remove '%s'", path_in(folder, REVOKED_FILE));
+    if (read_pin_of_folder(folder, pin, error) != CODE_OK)
+        return error->code;
+    token_root(pin, key, wanted);
+    const enum code code = token_read(path_in(folder, ROOT_TOKEN_FILE), present, NULL);
+    if (code == CODE_OK && strcmp(present, wanted) == 0)
+        return CODE_OK;
+    return root_token_write(folder, pin, key, error);
+}
+
+/* Makes the secrets before a server starts: for several servers, or for a Secret of Kubernetes. */
+static enum exit_status init_folder(const struct command_line *line)
+{
+    char secret[SECRET_CHARACTERS_MAX + 2] = "";
     struct error error;
-    struct authenticator *authenticator = NULL;
-    struct credentials *credentials = NULL;
-    const char *folder = line->operands[1];
+    enum code code;
     if (line->n_operands != 2)
         return print_failure(STATUS_USAGE, "DIR is missing: gradfoldctl token init DIR");
-    if (identity_open(folder, &made, &error) == CODE_OK) {
-        const char *path = path_in(folder, IDENTITY_FILE);
-        credentials =
-            credentials_new(&(struct credentials_files){.certificate = path, .key = path}, &error);
+    if (command_line_on(line, "from-secret")) {
+        const bool has_line = fgets(secret, sizeof secret, stdin) != NULL;
+        const size_t n = has_line ? strcspn(secret, "\r\n") : 0;
+        if (n < SECRET_CHARACTERS_MIN || n > SECRET_CHARACTERS_MAX)
+            return print_failure(STATUS_USAGE,
+                                 "cannot use the secret on standard input: it must be one line of "
+                                 "%d to %d characters",
+                                 SECRET_CHARACTERS_MIN, SECRET_CHARACTERS_MAX);
+        secret[n] = '\0';
+        code = derive_secrets(line->operands[1], secret, &error);
+    } else {
+        code = make_random_secrets(line->operands[1], &error);
     }
-    if (credentials != NULL) {
-        credentials_pin(credentials, pin);
-        authenticator = authenticator_new(folder, pin, &error);
-    }
-    enum exit_status status = authenticator != NULL
-                                  ? STATUS_DONE
-                                  : fail(STATUS_FILE, "make the secrets of a server", &error);
-    authenticator_free(authenticator);
-    credentials_free(credentials);
-    return status;
+    if (code != CODE_OK)
+        return fail(STATUS_FILE, "make the secrets of a server", &error);
+    return STATUS_DONE;
 }
 
 enum exit_status token_command(const struct command_line *line)

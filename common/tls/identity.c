@@ -62,6 +62,7 @@ static X509 *sign_own(EVP_PKEY *key)
     if (!certificate)
         return NULL;
     X509_NAME *subject = X509_NAME_new();
+    const EVP_MD *digest = EVP_PKEY_is_a(key, "ED25519") ? NULL : EVP_sha256(); /* has its own */
     bool ok =
         subject && X509_set_version(certificate, X509_VERSION_3) == 1 && set_serial(certificate) &&
         ASN1_TIME_set_string(X509_getm_notBefore(certificate), "20200101000000Z") == 1 &&
@@ -74,7 +75,7 @@ static X509 *sign_own(EVP_PKEY *key)
         add_extension(certificate, NID_key_usage, "critical,digitalSignature") &&
         add_extension(certificate, NID_ext_key_usage, "serverAuth") &&
         add_extension(certificate, NID_subject_alt_name, "DNS:gradfoldd") &&
-        X509_sign(certificate, key, EVP_sha256()) > 0;
+        X509_sign(certificate, key, digest) > 0;
     X509_NAME_free(subject);
     if (ok)
         return certificate;
@@ -84,21 +85,19 @@ static X509 *sign_own(EVP_PKEY *key)
 
 /* -- The files -- */
 
-/* Returns false and sets errno if that fails. */
-static bool write_identity(const char *folder)
+/* Returns false and sets errno if that fails. key: NULL if it could not be made. */
+static bool write_identity(const char *folder, EVP_PKEY *key, bool replace)
 {
     char *pem = NULL;
     BIO *memory = BIO_new(BIO_s_secmem());
-    EVP_PKEY *key = EVP_EC_gen("P-256");
     X509 *certificate = key ? sign_own(key) : NULL;
     const bool is_ready = memory && certificate &&
                           PEM_write_bio_PrivateKey(memory, key, NULL, NULL, 0, NULL, NULL) == 1 &&
                           PEM_write_bio_X509(memory, certificate) == 1 &&
                           BIO_write(memory, "", 1) == 1 && BIO_get_mem_data(memory, &pem) > 0;
-    const bool written = is_ready && folder_write_file(folder, IDENTITY_FILE, pem, false);
+    const bool written = is_ready && folder_write_file(folder, IDENTITY_FILE, pem, replace);
     const int reason = is_ready ? errno : ENOMEM;
     X509_free(certificate);
-    EVP_PKEY_free(key);
     BIO_free(memory);
     errno = reason;
     return written;
@@ -114,11 +113,50 @@ enum code identity_open(const char *folder, bool *made, struct error *error)
     snprintf(path, sizeof path, "%s/" IDENTITY_FILE, folder);
     if (access(path, F_OK) == 0)
         return CODE_OK;
-    *made = folders_make(folder, &new) && write_identity(folder);
-    if (*made || errno == EEXIST)
+    EVP_PKEY *key = EVP_EC_gen("P-256");
+    *made = folders_make(folder, &new) && write_identity(folder, key, false);
+    const int reason = errno;
+    EVP_PKEY_free(key);
+    if (*made || reason == EEXIST)
         return CODE_OK;
     return error_set(
         error, CODE_UNAVAILABLE,
         "cannot make an identity in '%s': %s; choose a different directory with --identity", folder,
-        strerror(errno));
+        strerror(reason));
+}
+
+static bool has_key(const char *folder, const EVP_PKEY *key)
+{
+    char path[IDENTITY_PATH_MAX + 16];
+    snprintf(path, sizeof path, "%s/" IDENTITY_FILE, folder);
+    FILE *file = fopen(path, "re");
+    if (file == NULL)
+        return false;
+    X509 *certificate = PEM_read_X509(file, NULL, NULL, NULL);
+    fclose(file);
+    const bool is_equal = certificate && EVP_PKEY_eq(X509_get0_pubkey(certificate), key) == 1;
+    X509_free(certificate);
+    return is_equal;
+}
+
+/* Any 32 bytes are a key of Ed25519, which is not true of P-256. */
+enum code identity_from_seed(const char *folder,
+                             const unsigned char seed[static IDENTITY_SEED_BYTES], bool *made,
+                             struct error *error)
+{
+    bool new;
+    *made = false;
+    if (strlen(folder) >= IDENTITY_PATH_MAX)
+        return error_set(error, CODE_INVALID_ARGUMENT, "the path of the identity is too long");
+    EVP_PKEY *key = EVP_PKEY_new_raw_private_key(EVP_PKEY_ED25519, NULL, seed, IDENTITY_SEED_BYTES);
+    if (key == NULL)
+        return error_set(error, CODE_UNAVAILABLE, "OpenSSL cannot make a key of Ed25519");
+    enum code code = CODE_OK;
+    if (!has_key(folder, key)) {
+        *made = folders_make(folder, &new) && write_identity(folder, key, true);
+        if (!*made)
+            code = error_system(error, "write an identity to '%s'", folder);
+    }
+    EVP_PKEY_free(key);
+    return code;
 }

@@ -2,6 +2,7 @@
 """gradfoldctl token, against servers that want one."""
 
 import os
+import pathlib
 import re
 import time
 
@@ -146,6 +147,37 @@ class Tokens(Case):
         token = self.new(identity=server.identity)
         with server:
             self.run_tool("jobs", GRADFOLD_TOKEN=token, GRADFOLD_SERVER="%s:%d" % server.address)
+
+    def test_equal_secrets_give_interchangeable_identities(self):
+        server = SecureServer()
+        other = self.path("other")
+        self.run_tool("token", "init", server.identity, "--from-secret", stdin="s" * 32 + "\n")
+        self.run_tool("token", "init", other, "--from-secret", stdin="s" * 32)
+        token = self.new(identity=other)
+        with server:
+            self.run_tool("jobs", GRADFOLD_TOKEN=token, GRADFOLD_SERVER="%s:%d" % server.address)
+            self.run_tool("status", GRADFOLD_TOKEN=token, GRADFOLD_ADMIN="%s:%d" % server.admin)
+
+    def test_only_a_different_secret_replaces_an_identity(self):
+        folder = pathlib.Path(self.path("identity"))
+
+        def files_after_init(secret):
+            self.run_tool("token", "init", folder, "--from-secret", stdin=secret)
+            return {path.name: path.read_text() for path in folder.iterdir()}
+
+        first = files_after_init("a" * 32)
+        (folder / "revoked").write_text("3f9a12bc\n")
+        self.assertEqual(files_after_init("a" * 32), {**first, "revoked": "3f9a12bc\n"})
+        second = files_after_init("b" * 32)
+        self.assertEqual(set(second), {"identity.pem", "root.token"})
+        self.assertFalse(
+            set(first["root.token"].split(",")[1:]) & set(second["root.token"].split(","))
+        )
+
+    def test_a_short_secret_is_refused(self):
+        logged = self.error("token", "init", "new", "--from-secret", stdin="a" * 31, status=USAGE)
+        self.assertIn("one line of 32 to 1024 characters", logged)
+        self.assertFalse(os.path.exists(self.path("new")))
 
     def test_pages_come_only_from_the_server_of_the_token(self):
         self.run_tool("status", GRADFOLD_TOKEN=self.new())
