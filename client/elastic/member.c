@@ -44,7 +44,7 @@ struct gf_member {
     char detours[SERVERS_MAX * SERVER_TEXT_MAX];
 };
 
-#define entry_each(entry, member)                             \
+#define entry_each(entry, member)                              \
     for (struct roster_entry *entry = (member)->roster.others; \
          entry < (member)->roster.others + (member)->roster.n; entry++)
 
@@ -77,9 +77,7 @@ static bool has_tried_all(const gf_member *member, uint32_t ms)
 
 static bool was_in_last_step(gf_member *member, uint64_t id)
 {
-    entry_each (entry, member)
-        if (entry->info.id == id && entry->info.was_in_last_step)
-            return true;
+    entry_each(entry, member) if (entry->info.id == id && entry->info.was_in_last_step) return true;
     return false;
 }
 
@@ -100,9 +98,7 @@ static bool has_met_member(gf_member *member)
 {
     if (own_server(member)->report.stage >= GF_STAGE_JOINED) /* a second command of this machine */
         return true;
-    entry_each (entry, member)
-        if (vouches(member, entry))
-            return true;
+    entry_each(entry, member) if (vouches(member, entry)) return true;
     return false;
 }
 
@@ -116,9 +112,7 @@ static bool has_newest_state(gf_member *member)
 {
     if (!comes_back(member))
         return !has_line(member);
-    entry_each (entry, member)
-        if (entry->info.was_in_last_step)
-            return false;
+    entry_each(entry, member) if (entry->info.was_in_last_step) return false;
     return true;
 }
 
@@ -194,9 +188,8 @@ static bool decide_on_joining(gf_member *member)
 
 static bool knows_run(gf_member *member)
 {
-    entry_each (entry, member)
-        if (entry->info.stage != GF_STAGE_ABSENT && live_run_of(member, entry) != 0)
-            return true;
+    entry_each(entry, member) if (entry->info.stage != GF_STAGE_ABSENT &&
+                                  live_run_of(member, entry) != 0) return true;
     return member->roster.own.run != 0;
 }
 
@@ -244,7 +237,8 @@ static void note_last_step(gf_member *member)
     if (member->steps == 0)
         return;
     member->args.has_seen_step = true;
-    entry_each (entry, member) {
+    entry_each(entry, member)
+    {
         const bool takes_part =
             entry->info.stage != GF_STAGE_ABSENT && entry->info.stage != GF_STAGE_WAITING;
         if (takes_part || steps_before == 0)
@@ -295,7 +289,6 @@ static gf_member_status status_of(gf_member *member)
         member->others[i] = member->roster.others[i].info;
     return (gf_member_status){.stage = member->roster.own.info.stage,
                               .may_start = may_start_workers(member),
-                              .has_tried_all = has_tried_all(member, SUSPECT_MS),
                               .has_seen_step = member->args.has_seen_step,
                               .others = member->others,
                               .n_others = member->roster.n,
@@ -345,7 +338,8 @@ static bool member_init(gf_member *member, const gf_member_args *args)
                          "a member needs a job, servers, and an address of at most %d bytes",
                          GF_MEMBER_ADDRESS_MAX - 1);
     if (args->options != NULL) {
-        if (args_read(&options, sizeof options, args->options, "gf_options", &job->failure) != GF_OK)
+        if (args_read(&options, sizeof options, args->options, "gf_options", &job->failure) !=
+            GF_OK)
             return false;
     }
     options.size = sizeof options;

@@ -59,7 +59,6 @@ typedef struct gf_member_status {
     gf_stage stage;
     /* Workers may start. With GF_STAGE_WAITING, they can only load the result of a finished job. */
     bool may_start;
-    bool has_tried_all; /* each address has answered or refused, or has had its time */
     bool has_seen_step; /* the job has made a step while this machine was a member */
     const gf_member_info *others;
     size_t n_others;

@@ -20,8 +20,12 @@ Starts elastic workers. To show, export or delete a job, use gradfoldctl.
 
 Commands:
   worker       run a script with transformers' Trainer as elastic workers
+  line         print the line that adds a machine to a job
+  token        print a line for a machine that shall only work
 
 `gradfold help worker` lists the options."""
+
+_COMMANDS = ("worker", "line", "token")
 
 # Terminals, users and schedulers send these signals, and each kills a process without a handler.
 _ENDING_SIGNALS = (
@@ -39,24 +43,25 @@ def _interrupt(number: int, _: object) -> None:
     raise Terminated if number == signal.SIGTERM else KeyboardInterrupt
 
 
-def _run_worker(arguments: list[str]) -> int:
+def _run_command(name: str, arguments: list[str]) -> int:
     try:
         from gradfold import errors
-        from gradfold._cli import worker
+        from gradfold._cli import line, worker
     except ImportError as error:
         sys.exit(
-            f"gradfold worker: cannot load the package gradfold in '{sys.executable}': {error}. "
+            f"gradfold {name}: cannot load the package gradfold in '{sys.executable}': {error}. "
             "Install gradfold with pip in the environment of your script"
         )
     # gradfoldd and gradfoldctl are installed beside this script.
     scripts = os.path.dirname(os.path.realpath(sys.argv[0]))
     os.environ["PATH"] = os.pathsep.join([*os.get_exec_path(), scripts])
-    log_to_stderr("gradfold worker")
+    log_to_stderr(f"gradfold {name}")
     for number in _ENDING_SIGNALS:
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, _interrupt)
+    commands = {"worker": worker.main, "line": line.print_line, "token": line.print_token}
     try:
-        return worker.main(arguments)
+        return commands[name](arguments)
     except Terminated:
         return ExitStatus.TERMINATED
     except KeyboardInterrupt:
@@ -69,17 +74,17 @@ def _run_worker(arguments: list[str]) -> int:
 def main() -> int:
     """The console script. Returns the exit status."""
     match sys.argv[1:]:
-        case ["worker", *arguments]:
-            return _run_worker(arguments)
-        case ["help", "worker"]:
-            return _run_worker(["--help"])
+        case [name, *arguments] if name in _COMMANDS:
+            return _run_command(name, arguments)
+        case ["help", name] if name in _COMMANDS:
+            return _run_command(name, ["--help"])
         case [] | ["help" | "--help" | "-h"]:
             print(_HELP)
         case ["--version"]:
             print(f"gradfold {VERSION}")
         case ["help", name, *_] | [name, *_]:
             print(
-                f"gradfold: unknown command {name!r}. The only command is `gradfold worker`. For "
+                f"gradfold: unknown command {name!r}. `gradfold help` lists the commands. For "
                 "status, export and the other commands for jobs, see `gradfoldctl help`",
                 file=sys.stderr,
             )

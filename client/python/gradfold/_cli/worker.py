@@ -1,6 +1,7 @@
 """`gradfold worker` runs an unchanged script with a Trainer as elastic workers.
 
-1. Unless the user has named a server, it starts one: see worker_server.py.
+1. Unless the user has named a server without --listen, it starts one: see worker_server.py. With
+   --listen, it then waits until the machine may train: see member.py.
 2. It runs the user's command once for each GPU. In each Python of that command,
    _gradfold_startup/worker_command.py makes Trainer.train() elastic, and reports how far it came.
 3. It waits for the workers, and restarts none: the others take over the work of one that fails.
@@ -15,8 +16,6 @@ import contextlib
 import logging
 import math
 import os
-import re
-import shlex
 import shutil
 import signal
 import subprocess
@@ -26,14 +25,16 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NoReturn
 
 import _gradfold_startup
 from _gradfold_startup import worker_command
 from _gradfold_startup.worker_command import Report
-from gradfold._cli import leftovers, worker_server
-from gradfold._cli.errors import CommandError, ExitStatus, Terminated
-from gradfold._util import env
+from gradfold._cli import job_directory, job_secret, leftovers, line, member
+from gradfold._cli.arguments import Parser, add_job_option
+from gradfold._cli.errors import CommandError, ExitStatus
+from gradfold._cli.member import Member, Presence, Record
+from gradfold._cli.worker_server import JobServer
+from gradfold._util import addresses, env
 
 logger = logging.getLogger(__name__)
 
@@ -41,6 +42,7 @@ _POLL_SECONDS = 0.5
 _STOP_SECONDS = 5.0  # time from SIGTERM to SIGKILL
 _LAST_STEP_SECONDS = 20.0  # most engines kill a task 30 s after SIGTERM
 _JOINING_SECONDS = 50.0  # a worker that has joined no job by then is named in a warning
+_OWN_TOKEN_TIME = "36500d"  # the token of the command's own workers must outlast any training
 _COUNT_GPUS = "import torch; print(torch.cuda.device_count() if torch.cuda.is_available() else 0)"
 
 
@@ -56,13 +58,13 @@ class Worker:
     def has_reported(self, report: Report) -> bool:
         return os.path.exists(worker_command.report_path(self.reports, self.number, report))
 
-    def may_have_joined(self, job: str) -> bool:
+    def may_have_joined(self, presence: Presence) -> bool:
         """Only Python reports. Of a program in C, the command sees just that the job exists."""
         if self.has_reported(Report.BEGUN) or self.has_reported(Report.LOOP_OPENED):
             return True
-        return not self.has_reported(Report.PYTHON) and worker_server.has_result(job) is not None
+        return not self.has_reported(Report.PYTHON) and presence.has_result() is not None
 
-    def failure(self, job: str) -> str | None:
+    def failure(self, job: str, presence: Presence) -> str | None:
         """Returns what has gone wrong in a worker that has ended, or None."""
         status = self.process.returncode
         if self.has_reported(Report.REPEATED):
@@ -85,7 +87,7 @@ class Worker:
         elif self.has_reported(Report.LOOP_OPENED):
             has_result = self.has_reported(Report.LOOP_FINISHED)
         else:  # a program in C reports nothing
-            has_result = worker_server.has_result(job)
+            has_result = presence.has_result()
         if has_result is None:
             return (
                 "has ended, and gradfold has seen no call of train() of transformers' Trainer, "
@@ -97,19 +99,15 @@ class Worker:
         return None
 
 
-class _Parser(argparse.ArgumentParser):
-    def error(self, message: str) -> NoReturn:
-        raise CommandError(message, ExitStatus.USAGE)
-
-
-def _job_name(text: str) -> str:
-    if not re.fullmatch(r"\w[\w.-]{0,127}", text, re.ASCII):
-        raise argparse.ArgumentTypeError("needs a name of letters, digits, '.', '_' and '-'")
-    return text
+def _public_address(text: str) -> str:
+    with contextlib.suppress(ValueError):
+        if all(addresses.split(text)) and len(text.encode()) < 128 and "," not in text:
+            return text
+    raise argparse.ArgumentTypeError("needs HOST:PORT, such as ssh5.example.org:41022")
 
 
 def _parse(argv: Sequence[str]) -> argparse.Namespace:
-    parser = _Parser(
+    parser = Parser(
         prog="gradfold worker",
         usage="%(prog)s [OPTION]... COMMAND [ARGUMENT]...",
         allow_abbrev=False,
@@ -118,26 +116,32 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         "each step. Kill any of them, or add others. The exit status is 0 only if the job has "
         "finished, and 143 after SIGTERM. The command may also have an elastic loop of its own.",
     )
-    parser.add_argument(
-        "-j",
-        "--job",
-        default=os.environ.get(env.JOB) or None,
-        type=_job_name,
-        metavar="NAME",
-        help=f"name of the training; required [environment: {env.JOB}]",
-    )
+    add_job_option(parser)
     parser.add_argument(
         "--server",
         default=os.environ.get(env.SERVER),
         metavar="ADDRESS",
-        help="server, or list of servers, to use [default: start one on this machine] "
-        f"[environment: {env.SERVER}]",
+        help="server, or list of servers, to use; with --listen: members of the job to join "
+        f"[default: start a server on this machine] [environment: {env.SERVER}]",
     )
     parser.add_argument(
         "--listen",
         metavar="ADDRESS",
-        help="let other machines join at this address, such as 0.0.0.0:7433, and print their "
-        "command [default: only this machine]",
+        help="run a server for all machines of the job at this address, such as 0.0.0.0:7433, and "
+        "print the line for further machines [default: only this machine]",
+    )
+    parser.add_argument(
+        "--public-address",
+        type=_public_address,
+        metavar="HOST:PORT",
+        help="where other machines reach the port of --listen, as with a mapped port of a rented "
+        "container [default: this machine's address on the route to the others]",
+    )
+    parser.add_argument(
+        "--continue-alone",
+        action="store_true",
+        help="continue from this machine's state, although none of the machines of its last step "
+        "answers. Use it only if they are lost",
     )
     parser.add_argument(
         "--state-dir",
@@ -185,11 +189,13 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         parser.error("--job is missing: gradfold worker --job NAME python train.py")
     if not args.command:
         parser.error(f"COMMAND is missing: gradfold worker --job {args.job} python train.py")
-    if args.server and (args.listen or args.state_dir):
+    if args.server and not args.listen and (args.state_dir or args.continue_alone):
         parser.error(
-            f"cannot use {'--listen' if args.listen else '--state-dir'}: this command starts no "
-            f"server, because --server or {env.SERVER} names '{args.server}'"
+            f"cannot use {'--state-dir' if args.state_dir else '--continue-alone'}: this command "
+            f"starts no server, because --server or {env.SERVER} names '{args.server}'"
         )
+    if args.public_address and not args.listen:
+        parser.error("--public-address needs --listen, such as --listen 0.0.0.0:7433")
     if args.checkpoint_every is not None and args.checkpoint_every < 1:
         parser.error("--checkpoint-every must be at least 1")
     if args.checkpoint_dir and not os.path.isdir(args.checkpoint_dir):
@@ -203,37 +209,6 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         hint = f". Write `python {program}`" if program.endswith(".py") else ""
         parser.error(f"cannot run '{program}': there is no such program{hint}")
     return args
-
-
-def _announce(server: worker_server.JobServer, directory: Path, args: argparse.Namespace) -> None:
-    action = "started a server" if server.is_own else "using the running server"
-    logger.info("%s at %s, which keeps the job in %s", action, server.local_address, directory)
-    logger.info("to see the progress: gradfoldctl status --admin %s", server.admin_address)
-    if not server.public_address and args.listen:
-        logger.info("only this machine or a tunnel reaches %s", args.listen)
-    address = server.public_address or args.listen
-    if not address:
-        logger.info("no other machine can join. To allow that, add --listen 0.0.0.0:7433")
-        return
-    if sys.stderr.isatty():
-        token = worker_server.new_token(args.job)
-        logger.info("to add a machine, run this line there. Keep its token secret:")
-    else:  # others may read a log, such as Slurm's output file
-        token = "TOKEN"
-        logger.info(
-            "to add a machine, make a token here with `gradfoldctl token new --quiet --job %s`. "
-            "Then run this line there, with that token:",
-            args.job,
-        )
-    options = ["--checkpoint-dir", args.checkpoint_dir] if args.checkpoint_dir else []
-    options += ["--rounding", args.rounding] if args.rounding != "off" else []
-    options += ["--non-finite", args.non_finite] if args.non_finite != "reject" else []
-    words = [
-        f"{env.SERVER}={shlex.quote(address)}",
-        f"{env.TOKEN}={shlex.quote(token)}",
-        shlex.join(["gradfold", "worker", "--job", args.job, *options, *args.command]),
-    ]
-    print("   ", *words, file=sys.stderr, flush=True)
 
 
 def _places() -> dict[str, dict[str, str]]:
@@ -282,7 +257,7 @@ def _let_workers_leave(workers: list[Worker], mark: str, reports: str) -> None:
 
 
 @contextlib.contextmanager
-def _started(job: str, command: list[str]) -> Iterator[list[Worker]]:
+def _started(job: str, command: list[str], presence: Presence) -> Iterator[list[Worker]]:
     """Starts the workers. No process of theirs outlives the block."""
     places = _places()
     site = os.path.join(os.path.dirname(_gradfold_startup.__file__), "site")
@@ -321,6 +296,7 @@ def _started(job: str, command: list[str]) -> Iterator[list[Worker]]:
                 workers.append(Worker(name, number, reports, process))
             yield workers
         except KeyboardInterrupt:
+            presence.begin_to_leave()
             _let_workers_leave(workers, mark, reports)
             raise
         finally:
@@ -334,10 +310,10 @@ def _started(job: str, command: list[str]) -> Iterator[list[Worker]]:
                 worker.process.wait()
 
 
-def _warn_of_workers_without_job(job: str, workers: list[Worker]) -> None:
+def _warn_of_workers_without_job(workers: list[Worker], presence: Presence) -> None:
     """A script without a Trainer or a loop would train by itself for hours, on each machine."""
     for worker in workers:
-        if not worker.may_have_joined(job):
+        if not worker.may_have_joined(presence):
             logger.warning(
                 "%s has not joined the job yet. That is fine if it still loads its model or data. "
                 "But a script that calls no train() of transformers' Trainer, and has no "
@@ -346,22 +322,24 @@ def _warn_of_workers_without_job(job: str, workers: list[Worker]) -> None:
             )
 
 
-def _run_workers(job: str, command: list[str], tend_server: Callable[[list[Worker]], None]) -> int:
+def _run_workers(
+    job: str, command: list[str], presence: Presence, check: Callable[[list[Worker]], None]
+) -> int:
     """Returns the exit status.
 
     Args:
-        tend_server: Is called regularly, with the workers that still run.
+        check: Is called regularly, with the workers that still run. May raise CommandError.
     """
     has_result = False
-    with _started(job, command) as workers:
+    with _started(job, command, presence) as workers:
         running = list(workers)
         warning_time = time.monotonic() + _JOINING_SECONDS
         while running:
             if time.monotonic() > warning_time:
-                _warn_of_workers_without_job(job, running)
+                _warn_of_workers_without_job(running, presence)
                 warning_time = math.inf
             try:
-                tend_server(running)
+                check(running)
             except CommandError:
                 if has_result:
                     break
@@ -369,7 +347,7 @@ def _run_workers(job: str, command: list[str], tend_server: Callable[[list[Worke
             time.sleep(_POLL_SECONDS)
             for worker in [worker for worker in running if worker.process.poll() is not None]:
                 running.remove(worker)
-                if failure := worker.failure(job):
+                if failure := worker.failure(job, presence):
                     logger.error("%s %s", worker.name, failure)
                 else:
                     has_result = True
@@ -379,31 +357,124 @@ def _run_workers(job: str, command: list[str], tend_server: Callable[[list[Worke
     return 0
 
 
-def _run_with_named_server(args: argparse.Namespace) -> int:
+@contextlib.contextmanager
+def _token_for_workers(identity: Path, job: str, role: str) -> Iterator[None]:
+    """A file keeps the token out of the environment, which programs like to log."""
+    token = job_secret.new_token(identity, job, f"--role={role}", f"--for={_OWN_TOKEN_TIME}")
+    with tempfile.NamedTemporaryFile("w", prefix="gradfold-token-") as file:
+        print(token, file=file, flush=True)
+        os.environ[env.TOKEN_FILE] = file.name
+        yield
+
+
+def _forget_credentials() -> None:
+    """The credentials of the environment are meant for a different server."""
+    for name in env.CREDENTIALS:
+        os.environ.pop(name, None)
+
+
+def _run_without_server(args: argparse.Namespace, secret: str | None) -> int:
     os.environ[env.SERVER] = args.server
-    with contextlib.closing(worker_server.Presence()) as presence:
-        presence.renew()
-        return _run_workers(args.job, args.command, lambda _: presence.renew())
+    with contextlib.ExitStack() as cleanup:
+        if secret:  # a pasted line from which --listen was removed
+            _forget_credentials()
+            identity = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+            job_secret.make_identity(identity, secret)
+            cleanup.enter_context(_token_for_workers(identity, args.job, "worker"))
+            shutil.rmtree(identity)
+        presence = cleanup.enter_context(contextlib.closing(Presence(args.job, args.server, None)))
+        return _run_workers(args.job, args.command, presence, lambda _: None)
 
 
-def _default_state_directory(job: str) -> Path:
+def _state_directory(args: argparse.Namespace) -> Path:
     """A default that is not on a local disk becomes the checkpoint folder."""
-    directory = worker_server.default_directory(job).absolute()
-    if not worker_server.is_remote(directory):
+    if args.state_dir:
+        directory: Path = args.state_dir.absolute()
+        if args.checkpoint_dir and directory.resolve().is_relative_to(
+            Path(args.checkpoint_dir).resolve()
+        ):
+            raise CommandError(
+                "cannot use a --state-dir within the checkpoint folder: it has the job's secret",
+                ExitStatus.USAGE,
+            )
+        return directory
+    directory = job_directory.default(args.job)
+    if not job_directory.is_remote(directory):
         return directory
     if not os.environ.get(env.CHECKPOINT_DIR):
         os.environ[env.CHECKPOINT_DIR] = str(directory.parent)
         logger.info("%s is not on a local disk, so it is the checkpoint folder", directory.parent)
-    return worker_server.local_directory(directory)
+    return job_directory.local_stand_in(directory)
 
 
-def _run_with_local_server(args: argparse.Namespace) -> int:
-    for name in env.CREDENTIALS:  # they are meant for a different server
-        os.environ.pop(name, None)
-    directory = (args.state_dir or _default_state_directory(args.job)).absolute()
-    server = worker_server.JobServer(directory, args.listen)
+def _words_for_others(args: argparse.Namespace) -> list[str]:
+    """Returns the options that all machines need, and the command."""
+    words = []
+    if args.checkpoint_dir:
+        words += ["--checkpoint-dir", args.checkpoint_dir]
+    if args.checkpoint_every:
+        words += ["--checkpoint-every", str(args.checkpoint_every)]
+    if args.rounding != "off":
+        words += ["--rounding", args.rounding]
+    if args.non_finite != "reject":
+        words += ["--non-finite", args.non_finite]
+    return [*words, *args.command]
 
-    def check_server(running: list[Worker]) -> None:
+
+def _open_member(
+    args: argparse.Namespace, directory: Path, server: JobServer, has_given_secret: bool
+) -> Member:
+    assert server.listen_address
+    record = Record.load(directory)
+    if server.is_own or not record.address:  # else the command that has started it has decided
+        others = [*(args.server or "").split(","), *(other.address for other in record.others)]
+        record.address = args.public_address or member.own_address(server.listen_address, others)
+        record.listen = line.listen_for_others(args.listen or "", server.listen_address)
+        record.words = _words_for_others(args)
+    return Member(
+        args.job,
+        directory,
+        server.local_address,
+        args.server,
+        job_secret.root_token(server.identity),
+        record,
+        has_given_secret=has_given_secret,
+        has_folder=bool(os.environ[env.CHECKPOINT_DIR]),
+        continues_alone=args.continue_alone,
+    )
+
+
+def _offer_line(job: str, directory: Path, own: Member, secret: str) -> None:
+    job_secret.store(directory, secret)
+    line.announce(job, own.record, secret)
+
+
+def _check_is_not_stale(args: argparse.Namespace, directory: Path) -> None:
+    """Without --listen, the machine cannot find out whether the others have gone on."""
+    record = Record.load(directory)
+    others = record.members_of_last_step()
+    if others and not args.continue_alone:
+        raise CommandError(
+            f"cannot continue job '{args.job}' without --listen: the machines at "
+            f"{', '.join(others)} have taken part in its last step, and may have gone on. If they "
+            "are lost, add --continue-alone"
+        )
+    if others:
+        record.others = []
+        record.save(directory)
+
+
+def _train_with_server(
+    args: argparse.Namespace, directory: Path, server: JobServer, presence: Presence, secret: str
+) -> int:
+    needs_line = bool(args.server)  # a pasted line is passed on only if it has proved valid
+
+    def check(running: list[Worker]) -> None:
+        nonlocal needs_line
+        presence.check()
+        if needs_line and isinstance(presence, Member) and presence.has_joined:
+            _offer_line(args.job, directory, presence, secret)
+            needs_line = False
         is_saving = any(worker.has_reported(Report.FINISHED) for worker in running)
         if not is_saving and not server.is_running():
             raise CommandError(
@@ -411,30 +482,78 @@ def _run_with_local_server(args: argparse.Namespace) -> int:
                 "The same command starts the server again"
             )
 
-    try:
-        _announce(server, directory, args)
+    check([])
+    if isinstance(presence, Member):
+        os.environ[env.SERVER] = ",".join(filter(None, [server.local_address, presence.detours]))
+        jobs = args.job  # the members know only of this job's steps
+    else:
         os.environ[env.SERVER] = server.local_address
-        # A file keeps the token out of the environment, which programs like to log.
-        with tempfile.NamedTemporaryFile("w", prefix="gradfold-token-") as token_file:
-            print(server.own_token, file=token_file, flush=True)
-            os.environ[env.TOKEN_FILE] = token_file.name
-            status = _run_workers(args.job, args.command, check_server)
-    except Terminated:
-        if server.public_address:  # workers elsewhere may be leaving, too, and need the server
-            server.disconnect()
-            server.wait(_LAST_STEP_SECONDS)
-        raise
+        jobs = "*"  # a script's own loop may name any job
+    with _token_for_workers(server.identity, jobs, "admin"):
+        return _run_workers(args.job, args.command, presence, check)
+
+
+def _run_with_server(args: argparse.Namespace, given_secret: str | None) -> int:
+    if args.server and not given_secret:
+        raise CommandError(
+            f"cannot use --listen with the servers '{args.server}': a machine needs {env.SECRET} "
+            "to run a server for their job. With a token, remove --listen",
+            ExitStatus.USAGE,
+        )
+    _forget_credentials()
+    directory = _state_directory(args)
+    secret = given_secret or job_secret.stored(directory) or job_secret.derive(args.job)
+    server = JobServer(directory, args.job, secret, args.listen)
+    action = "started a server" if server.is_own else "using the running server"
+    logger.info("%s at %s, which keeps the job in %s", action, server.local_address, directory)
+    logger.info("to see the progress: gradfoldctl status --admin %s", server.admin_address)
+    presence: Presence
+    if server.listen_address:
+        presence = _open_member(args, directory, server, given_secret is not None)
+    else:
+        _check_is_not_stale(args, directory)
+        job_secret.store(directory, secret)
+        logger.info("no other machine can join. To allow that, add --listen 0.0.0.0:7433")
+        presence = Presence(args.job, server.local_address, job_secret.root_token(server.identity))
+    seconds: float | None = _LAST_STEP_SECONDS
+    try:
+        if isinstance(presence, Member):
+            if not args.server:
+                _offer_line(args.job, directory, presence, secret)
+            presence.wait_until_start()
+        status = _train_with_server(args, directory, server, presence, secret)
+        seconds = None
     finally:
-        server.disconnect()
-    with contextlib.suppress(KeyboardInterrupt):
-        server.wait()
+        _leave_server(server, presence, seconds)
     return status
 
 
+def _leave_server(server: JobServer, presence: Presence, seconds: float | None) -> None:
+    """Waits for the end of the server, which workers elsewhere may need to leave or to finish.
+
+    Args:
+        seconds: The limit of the wait. None: the workers have ended by themselves.
+    """
+    with contextlib.closing(presence), contextlib.suppress(KeyboardInterrupt):
+        server.disconnect()
+        if not isinstance(presence, Member):
+            presence.close()
+            if seconds is None:
+                server.wait()
+        elif presence.has_joined:
+            presence.note_end_of_workers()  # the other machines hear of that until the server ends
+            server.wait(seconds)
+        else:
+            server.stop()
+
+
 def main(argv: Sequence[str]) -> int:
+    secret = job_secret.take_from_environment()
     args = _parse(argv)
     os.environ[worker_command.CHECKPOINT_EVERY] = str(args.checkpoint_every or "")
     os.environ[env.CHECKPOINT_DIR] = args.checkpoint_dir or ""
     os.environ[env.ROUNDING] = args.rounding
     os.environ[env.NON_FINITE] = args.non_finite
-    return _run_with_named_server(args) if args.server else _run_with_local_server(args)
+    if args.server and not args.listen:
+        return _run_without_server(args, secret)
+    return _run_with_server(args, secret)

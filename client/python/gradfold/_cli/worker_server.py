@@ -1,133 +1,60 @@
-"""The server of `gradfold worker`, if the user has named none.
+"""The server that `gradfold worker` runs on its machine.
 
-1. The command locks a file in the job's state directory, and starts gradfoldd, which inherits the
-   lock. So the file is locked exactly as long as the server runs.
+1. The command locks a file in the job's directory, and starts gradfoldd, which inherits the lock.
+   So the file is locked exactly as long as the server runs.
 2. Another command for the job finds the file locked, and uses that server.
-3. Each command keeps a connection while its workers run, also on other machines. A worker has none
-   of its own while it loads its model.
-4. The server stops by itself when nobody is connected. It does not end with the command, because
-   workers on other machines may need it.
+3. Each command keeps a connection while its workers run: see member.py.
+4. The server stops by itself when nobody needs it. It does not end with the command, because
+   workers on other machines may still use it.
 
 The server always wants a token. Other users of the machine, and tunnels that end at 127.0.0.1,
-could otherwise read the weights. Its key is in gradfoldd's default directory. So a lost state
-directory keeps tokens valid, and gradfoldctl of the same user finds the root token.
+could otherwise read the weights. Its key follows from the job's secret.
 """
 
 import contextlib
-import ctypes
 import fcntl
-import ipaddress
 import logging
 import os
-import secrets
 import signal
-import socket
-import stat
 import subprocess
-import tempfile
 import time
 from pathlib import Path
 
 from gradfold import errors
+from gradfold._cli import job_directory, job_secret
 from gradfold._cli.errors import CommandError
 from gradfold._client.client import Client
-from gradfold._client.ffi import ffi, lib
 from gradfold._util import addresses, programs
 
 logger = logging.getLogger(__name__)
 
 _ANY_LOCAL_PORT = f"{addresses.LOOPBACK}:0"
-_IDLE_SECONDS = 2  # time without a connection until the server stops
-_IDLE_SECONDS_WITH_LISTEN = 10  # a worker on another machine needs time to connect again
+_IDLE_SECONDS = 2  # time without a user until the server stops
+_IDLE_SECONDS_WITH_LISTEN = 5  # a worker on another machine needs time to connect again
 _POLL_SECONDS = 0.05
 _FIND_SECONDS = 60.0  # time for the server of another command to restore its state, and answer
-_PING_SECONDS = 2.0
-_ASK_SECONDS = 5.0
-_OWN_TOKEN_TIME = "36500d"  # the token of the command's own workers must outlast any training
-# The types of file systems that gradfoldd refuses: NFS, three of SMB, 9P, and FUSE
-_REMOTE_TYPES = (0x6969, 0x517B, 0xFF534D42, 0xFE534D42, 0x01021997, 0x65735546)
-
-
-def default_directory(job: str) -> Path:
-    state_home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-    return Path(state_home) / "gradfold-workers" / job
-
-
-def is_remote(path: Path) -> bool:
-    """Would gradfoldd refuse the file system of this absolute path, which need not exist yet?"""
-    existing = next(folder for folder in (path, *path.parents) if folder.exists())
-    status = (ctypes.c_ulong * 32)()  # struct statfs begins with the type
-    ctypes.CDLL(None).statfs(os.fsencode(existing), status)
-    return status[0] in _REMOTE_TYPES
-
-
-def local_directory(remote: Path) -> Path:
-    """Returns a private directory on this machine, which is the same until `remote` is deleted."""
-    remote.mkdir(0o700, parents=True, exist_ok=True)
-    ids = remote / "server-id"
-    if not ids.exists() or not ids.read_bytes():
-        with open(ids, "a", encoding="ascii") as file:  # of two commands, the first one wins
-            file.write(secrets.token_hex(8))
-    name = f"{remote.name}-{ids.read_bytes()[:16].hex()}"
-    for root in map(Path, (tempfile.gettempdir(), "/var/tmp", "/tmp", "/dev/shm")):
-        own = root / f"gradfold-workers-{os.getuid()}"
-        with contextlib.suppress(OSError):
-            if is_remote(root):
-                continue
-            own.mkdir(0o700, exist_ok=True)
-            status = own.lstat()
-            if status.st_uid == os.getuid() and stat.filemode(status.st_mode) == "drwx------":
-                return own / name
-    raise CommandError("cannot find a local directory for the server. Name one with --state-dir")
-
-
-class Presence:
-    """A connection to the server of $GRADFOLD_SERVER, which keeps that server from stopping."""
-
-    def __init__(self) -> None:
-        self._client: Client | None = None
-
-    def renew(self) -> None:
-        """Connects again if necessary. Ignores errors, because the workers report them."""
-        with contextlib.suppress(errors.Error):
-            self._client = self._client or Client(shared_memory=False)
-            self._client.ping(_PING_SECONDS)
-
-    def close(self) -> None:
-        if self._client:
-            self._client.close()
-
-
-def has_result(job: str) -> bool | None:
-    """Asks the servers of $GRADFOLD_SERVER. Returns None if none that answers has the job."""
-    is_result = ffi.new("bool *")
-    try:
-        with Client(call_timeout=_ASK_SECONDS, shared_memory=False) as client:
-            client._run(lib.gf_checkpoint_is_result, job.encode(), is_result)
-    except errors.Error:
-        return None
-    return bool(is_result[0])
 
 
 class JobServer:
-    """Starts the server of a state directory, or finds it running. Raises CommandError or OSError.
+    """Starts the server of a job's directory, or finds it running. Raises CommandError or OSError.
 
     Args:
         listen: The address for other machines, as for gradfoldd.
 
     Attributes:
+        identity: The directory with the server's key and root token.
         local_address: HOST:PORT for the workers of this machine.
-        own_token: The token for the workers of this machine.
-        public_address: HOST:PORT for other machines, or None if the server accepts none.
+        listen_address: The address for other machines, with its port; or None.
         admin_address: HOST:PORT for `gradfoldctl status`.
     """
 
-    def __init__(self, directory: Path, listen: str | None) -> None:
+    def __init__(self, directory: Path, job: str, secret: str, listen: str | None) -> None:
         self.log = directory / "server.log"
+        self.identity = directory / job_directory.IDENTITY
         self._directory = directory
-        self._port_file = directory / "server.ports"
+        self._port_file = directory / job_directory.PORT_FILE
         self._process: subprocess.Popen[bytes] | None = None
-        self.own_token = ""
+        self._idle_seconds = _IDLE_SECONDS_WITH_LISTEN if listen else _IDLE_SECONDS
         directory.mkdir(0o700, parents=True, exist_ok=True)
         self._lock_path = directory / "server.lock"
         self._lock = open(self._lock_path, "a+b")  # stays open: the directory may be deleted
@@ -135,24 +62,22 @@ class JobServer:
         deadline = time.monotonic() + _FIND_SECONDS
         while True:
             if not self._process:
-                self._start_unless_running(listen)
+                self._start_unless_running(secret, listen)
             if self._answers():
                 break
             if self._process and self._process.poll() is not None:
                 reason = " ".join(self.log.read_text("utf-8", "replace").split())
-                reason = reason.replace("--identity", "GRADFOLDD_IDENTITY")
                 raise CommandError(f"cannot start the server: {reason}")
             if not self._process and time.monotonic() > deadline:
                 raise CommandError(
                     f"cannot use '{directory}': its server runs, but does not answer on this "
-                    "machine. If that server is on another machine, set GRADFOLD_SERVER"
+                    "machine. Give each machine its own --state-dir"
                 )
             time.sleep(_POLL_SECONDS)
-        if listen and not self._process and not self.public_address:
-            raise CommandError(
-                f"cannot listen on '{listen}': the server of '{directory}' already runs, without "
-                "--listen. Stop the other `gradfold worker` of this job first"
-            )
+        if self._process:
+            job_directory.add_link(directory, job, addresses.split(self.admin_address)[1])
+        else:
+            self._check_running_server(secret, listen)
 
     @property
     def is_own(self) -> bool:
@@ -175,33 +100,45 @@ class JobServer:
         if not self._process:
             return
         try:
-            self._process.wait(_IDLE_SECONDS + 2)
+            self._process.wait(self._idle_seconds + 3)
         except subprocess.TimeoutExpired:
             logger.info("waiting until no other worker needs the server. Ctrl-C leaves it running")
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(seconds)
 
-    def _start_unless_running(self, listen: str | None) -> None:
+    def stop(self) -> None:
+        """Stops a server that this command has started, and that nobody has used."""
+        if self._process:
+            self._process.send_signal(signal.SIGINT)
+            self._process.wait()
+
+    def disconnect(self) -> None:
+        """Closes the connection that has kept the server from stopping since its start."""
+        self._client.close()
+
+    def _start_unless_running(self, secret: str, listen: str | None) -> None:
         with open(self._lock_path, "ab") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 return
             self._port_file.unlink(missing_ok=True)
+            job_secret.make_identity(self.identity, secret)
             command = [
                 programs.find("gradfoldd"),
                 f"--listen={','.join(filter(None, [_ANY_LOCAL_PORT, listen]))}",
                 f"--admin={_ANY_LOCAL_PORT}",
+                f"--identity={self.identity}",
                 f"--state-dir={self._directory / 'state'}",
                 f"--port-file={self._port_file}",
                 "--local=token",
                 "--log-level=warn",
-                f"--idle-exit={_IDLE_SECONDS_WITH_LISTEN if listen else _IDLE_SECONDS}s",
+                f"--idle-exit={self._idle_seconds}s",
             ]
             with open(self.log, "wb") as log:
                 self._process = subprocess.Popen(
                     command,
-                    env=os.environ | {"GRADFOLDD_INSECURE": "0"},
+                    env=_environment_for_server(),
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
@@ -216,45 +153,28 @@ class JobServer:
         try:
             lines = [line.split(" ", 1) for line in self._port_file.read_text("utf-8").splitlines()]
             self.local_address, *others = (value for kind, value in lines if kind == "listen")
-            if not self.own_token:  # a script's own loop may name any job, and delete it
-                self.own_token = new_token("*", "--role=admin", f"--for={_OWN_TOKEN_TIME}")
-            self._client = Client(self.local_address, token=self.own_token, shared_memory=False)
-        except (FileNotFoundError, errors.Unreachable):
+            token = job_secret.root_token(self.identity)
+            self._client = Client(self.local_address, token=token, shared_memory=False)
+        except (FileNotFoundError, errors.Unreachable, errors.Unauthenticated):
             return False
-        except errors.Unauthenticated as error:
-            raise CommandError(
-                f"cannot use '{self._directory}': its server has a different key than this user: "
-                f"{error}"
-            ) from error
         self.admin_address = dict(lines)["admin"]
-        self.public_address = next(filter(None, map(_for_other_machines, others)), None)
+        self.listen_address = others[0] if others else None
         return True
 
-    def disconnect(self) -> None:
-        """From now on, this command does not keep the server from stopping."""
-        self._client.close()
+    def _check_running_server(self, secret: str, listen: str | None) -> None:
+        advice = "Stop the other `gradfold worker` of this job first"
+        if listen and not self.listen_address:
+            raise CommandError(
+                f"cannot listen on '{listen}': the server of '{self._directory}' already runs, "
+                f"without --listen. {advice}"
+            )
+        if job_secret.stored(self._directory) not in (None, secret):
+            raise CommandError(
+                f"cannot use '{self._directory}': its server runs with a different secret. {advice}"
+            )
 
 
-def _for_other_machines(address: str) -> str | None:
-    """Returns how other machines reach a listening address, or None for a loopback address."""
-    host, port = addresses.split(address)
-    numeric = ipaddress.ip_address(host)
-    if numeric.is_loopback:
-        return None
-    if numeric.is_unspecified:
-        host = next(iter(addresses.of_this_machine()), socket.gethostname())
-    return addresses.joined(host, port)
-
-
-def new_token(job: str, *options: str) -> str:
-    """Returns a token for the workers of a job. Raises CommandError."""
-    result = subprocess.run(
-        [programs.find("gradfoldctl"), "token", "new", "--quiet", f"--job={job}", *options],
-        capture_output=True,
-        encoding="utf-8",
-        errors="replace",
-    )
-    if result.returncode:
-        reason = " ".join(result.stderr.split())
-        raise CommandError(f"cannot make a token for the workers: {reason}")
-    return result.stdout.strip()
+def _environment_for_server() -> dict[str, str]:
+    """All servers of the job need the key that follows from its secret, and no other way in."""
+    others = ("GRADFOLDD_INSECURE", "GRADFOLDD_TLS_", "GRADFOLDD_ADMIN_KEY")
+    return {name: value for name, value in os.environ.items() if not name.startswith(others)}

@@ -1,0 +1,31 @@
+"""What the command lines of `gradfold` have in common."""
+
+import argparse
+import os
+import re
+from typing import NoReturn
+
+from gradfold._cli.errors import CommandError, ExitStatus
+from gradfold._util import env
+
+
+class Parser(argparse.ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        raise CommandError(message, ExitStatus.USAGE)
+
+
+def _job_name(text: str) -> str:
+    if not re.fullmatch(r"\w[\w.-]{0,127}", text, re.ASCII):
+        raise argparse.ArgumentTypeError("needs a name of letters, digits, '.', '_' and '-'")
+    return text
+
+
+def add_job_option(parser: Parser) -> None:
+    parser.add_argument(
+        "-j",
+        "--job",
+        default=os.environ.get(env.JOB) or None,
+        type=_job_name,
+        metavar="NAME",
+        help=f"name of the training; required [environment: {env.JOB}]",
+    )

@@ -1,0 +1,130 @@
+"""The lines that add a machine to a job, and the commands `gradfold line` and `gradfold token`."""
+
+import argparse
+import ipaddress
+import logging
+import shlex
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from gradfold._cli import job_directory, job_secret
+from gradfold._cli.arguments import Parser, add_job_option
+from gradfold._cli.errors import CommandError, ExitStatus
+from gradfold._cli.member import Record
+from gradfold._util import addresses, env
+
+logger = logging.getLogger(__name__)
+
+
+def listen_for_others(listen: str, listen_address: str) -> str:
+    """Returns the --listen of further machines, which cannot use this machine's own address.
+
+    Args:
+        listen: The option of this machine, whose port may be 0.
+        listen_address: The address that its server has got.
+    """
+    host, port = addresses.split(listen_address)
+    numeric = ipaddress.ip_address(host)
+    if numeric.is_loopback:  # the line is then for this machine, whose port is taken
+        return addresses.joined(host, 0)
+    any_host = "::" if numeric.version == 6 else "0.0.0.0"
+    return addresses.joined(any_host, 0 if listen.endswith(":0") else port)
+
+
+def for_member(job: str, record: Record, secret: str) -> str:
+    return _line(job, record, f"{env.SECRET}={shlex.quote(secret)}", ["--listen", record.listen])
+
+
+def _line(job: str, record: Record, credential: str, options: list[str]) -> str:
+    servers = shlex.quote(",".join(record.present_addresses()))
+    command = shlex.join(["gradfold", "worker", "--job", job, *options, *record.words])
+    return f"{env.SERVER}={servers} {credential} {command}"
+
+
+def announce(job: str, record: Record, secret: str) -> None:
+    """Others may read a log, such as Slurm's output file. So only a terminal gets the secret."""
+    if not sys.stderr.isatty():
+        logger.info("to add a machine, run `gradfold line --job %s` here, and paste its line", job)
+        return
+    logger.info("to add a machine, run this line there. Keep it secret:")
+    print("   ", for_member(job, record, secret), file=sys.stderr, flush=True)
+
+
+def _parser(name: str, description: str) -> Parser:
+    parser = Parser(
+        prog=f"gradfold {name}",
+        usage="%(prog)s [OPTION]...",
+        allow_abbrev=False,
+        description=description,
+    )
+    add_job_option(parser)
+    parser.add_argument(
+        "--state-dir",
+        type=Path,
+        metavar="DIR",
+        help="as for `gradfold worker` [default: that of the job's last server on this machine]",
+    )
+    return parser
+
+
+def _find_job(parser: Parser, args: argparse.Namespace) -> tuple[Path, Record, str]:
+    """Returns the job's directory, its record and its secret."""
+    if not args.job:
+        parser.error(f"--job is missing: {parser.prog} --job NAME")
+    directory = args.state_dir or job_directory.find(args.job)
+    record = Record.load(directory)
+    secret = job_secret.stored(directory)
+    if not record.address or not secret:
+        raise CommandError(
+            f"cannot find a member of job '{args.job}' in '{directory}'. Run this command on a "
+            "machine on which `gradfold worker --listen` has joined the job"
+        )
+    return directory, record, secret
+
+
+def print_line(argv: Sequence[str]) -> int:
+    parser = _parser(
+        "line",
+        "Prints the line that adds a machine to a job, with the present members. The line has the "
+        "job's secret, so the new machine runs a server, too.",
+    )
+    parser.add_argument(
+        "--show-secret",
+        action="store_true",
+        help="print the line although the output is no terminal, as for a pipe to ssh",
+    )
+    args = parser.parse_args(argv)
+    _, record, secret = _find_job(parser, args)
+    if not sys.stdout.isatty() and not args.show_secret:
+        raise CommandError(
+            "cannot print the line: it has the job's secret, and the output is no terminal. If "
+            "nobody else reads the output, add --show-secret",
+            ExitStatus.USAGE,
+        )
+    print(for_member(args.job, record, secret))
+    return 0
+
+
+def print_token(argv: Sequence[str]) -> int:
+    parser = _parser(
+        "token",
+        "Prints a line for a machine that shall only work. The line has a token instead of the "
+        "job's secret, so that machine runs no server, and cannot add other machines for longer "
+        "than the token lasts.",
+    )
+    parser.add_argument(
+        "-f",
+        "--for",
+        dest="time",
+        default="30d",
+        metavar="TIME",
+        help="the token ends after this time, such as 12h or 7d [default: 30d]",
+    )
+    parser.add_argument("-q", "--quiet", action="store_true", help="print only the token")
+    args = parser.parse_args(argv)
+    directory, record, _ = _find_job(parser, args)
+    identity = directory / job_directory.IDENTITY
+    token = job_secret.new_token(identity, args.job, f"--for={args.time}")
+    print(token if args.quiet else _line(args.job, record, f"{env.TOKEN}={shlex.quote(token)}", []))
+    return 0
