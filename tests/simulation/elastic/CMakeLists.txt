@@ -4,10 +4,10 @@ if(GRADFOLD_SANITIZE MATCHES thread)
 endif()
 
 gradfold_test(test_elastic_sim
-    SOURCES cables.c chronicle.c hosts.c main.c promises.c state_hash.c system_calls.c tasks.c
+    SOURCES cables.c chronicle.c hosts.c machines.c main.c promises.c state_hash.c system_calls.c tasks.c
         trainer.c ../agenda.c
     LINKS elastic lib wire core_rig PkgConfig::XXHASH m
-    ARGUMENTS --seeds $<IF:$<CONFIG:Dev>,5,30>)
+    ARGUMENTS --seeds $<IF:$<CONFIG:Dev>,6,30>)
 target_include_directories(test_elastic_sim PRIVATE .. ${fold_tests})
 set_source_files_properties(trainer.c PROPERTIES COMPILE_OPTIONS -O3) # vector instructions
 set_tests_properties(test_elastic_sim PROPERTIES TIMEOUT 300)

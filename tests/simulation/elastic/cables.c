@@ -47,16 +47,25 @@ struct cable *cable_connect(struct process *process, struct host *host)
 {
     struct cable *cable = malloc(sizeof *cable);
     must(cable != NULL);
+    const uint64_t delay = host != NULL ? 2 * world.latency[process->machine] : 100000 * SECOND;
     *cable = (struct cable){.process = process,
-                            .host = host,
+                            .host = host != NULL ? host : world.hosts,
                             .timer.ring = cable_advance,
-                            .connects = virtual_now() + 2 * world.latency[process->machine]};
+                            .connects = virtual_now() + delay};
     cable->shares_memory = path_of(cable)->shares_memory;
     list_init(&cable->directions[UP].packets);
     list_init(&cable->directions[DOWN].packets);
     list_append(&world.cables, &cable->link);
     timer_set(&cable->timer, cable->connects);
     return cable;
+}
+
+static uint64_t transfer_time(const struct cable *cable, size_t bytes)
+{
+    uint64_t rate = world.bytes_per_second[cable->process->machine];
+    if (cable->host->bytes_per_second != 0)
+        rate = MIN(rate, cable->host->bytes_per_second);
+    return path_of(cable)->has_no_link ? 0 : bytes * SECOND / rate;
 }
 
 void cable_write(struct cable *cable, enum way way, const void *bytes, size_t n)
@@ -66,8 +75,8 @@ void cable_write(struct cable *cable, enum way way, const void *bytes, size_t n)
     struct packet *packet = malloc(sizeof *packet + n);
     must(packet != NULL);
     const uint64_t latency = world.latency[machine] + any_below(world.latency[machine]);
-    direction->last_arrives = MAX(direction->last_arrives, virtual_now() + latency) +
-                              n * SECOND / world.bytes_per_second[machine];
+    direction->last_arrives =
+        MAX(direction->last_arrives, virtual_now() + latency) + transfer_time(cable, n);
     *packet = (struct packet){.arrives = direction->last_arrives, .n = n, .fd = NO_DESCRIPTOR};
     memcpy(packet->bytes, bytes, n);
     direction->bytes += n;

@@ -30,6 +30,7 @@ static struct {
     unsigned running_faults;
     uint64_t kinds; /* a bit for each of `faults` that this history has */
     bool is_flapping;
+    uint64_t slowest_server_rate; /* in bytes per second */
     bool is_busy[HOSTS_MAX]; /* a fault has stopped the server, or is about to */
     struct backup old[HOSTS_MAX];
 } storm;
@@ -85,6 +86,29 @@ static struct host *coordinator_or(struct host *chosen)
         best = MAX(best, rank);
     }
     return chosen;
+}
+
+const struct host *leading_host(void)
+{
+    const struct host *best = NULL;
+    uint64_t best_rank = 0;
+    for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
+        const struct elastic_job *its = host_training(host);
+        const uint64_t rank = its != NULL ? 1 + elastic_job_steps_done(its) * 100 + its->n_workers : 0;
+        best = rank > best_rank ? host : best;
+        best_rank = MAX(best_rank, rank);
+    }
+    return best;
+}
+
+bool host_is_in_use(const struct host *host)
+{
+    const uint64_t placement = host_training(leading_host())->placement.id;
+    const struct job *job = host->rig != NULL ? core_find_job(host->rig->core, JOB) : NULL;
+    for (const struct part *part = NULL; job != NULL && (part = job_next_part(job, part)) != NULL;)
+        if (part->placement.id == placement)
+            return true;
+    return false;
 }
 
 /* Half of the faults hit the coordinator. */
@@ -413,7 +437,8 @@ static void await_step(uint64_t step)
 {
     uint64_t step_time = 0;
     for (unsigned machine = 0; machine < world.n_trainers; machine++) {
-        const uint64_t transfer = world.elements * 4 * SECOND / world.bytes_per_second[machine];
+        const uint64_t rate = MIN(world.bytes_per_second[machine], storm.slowest_server_rate);
+        const uint64_t transfer = world.elements * 4 * SECOND / rate;
         const uint64_t each = world.microbatch_time[machine] + transfer;
         step_time = MAX(step_time, (world.microbatches + 4) * each + 20 * world.latency[machine]);
     }
@@ -662,6 +687,46 @@ static void play_lone_worker(void)
             broken("unshared work: machine %u computes nothing after it has joined", machine);
 }
 
+static struct host *slow_down_any_host(void)
+{
+    struct host *slow = &world.hosts[any_below(world.n_hosts)];
+    tell("server %u has a slow link", slow->number);
+    storm.slowest_server_rate = slow->bytes_per_second = 20000 + any_below(20000);
+    for (unsigned machine = 0; machine < world.n_trainers; machine++)
+        world.paths[machine][slow->number].shares_memory = false;
+    return slow;
+}
+
+/* One server of a fixed list has a slow link. It must lose its chunks, and the job no step. */
+static void play_slow_server(void)
+{
+    make_machines_equal();
+    must(setenv("GRADFOLD_PUSH_ALONE", "1", 1) == 0);
+    for (unsigned machine = 0; machine < world.n_trainers; machine++)
+        for (unsigned i = 0; i < world.n_hosts; i++)
+            world.paths[machine][i].shares_memory = false;
+    const struct host *slow = slow_down_any_host();
+    await_step(16);
+    const unsigned n_placements = world.n_placements, n_lost_means = world.n_lost_means;
+    for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++)
+        if (host_is_in_use(host) == (host == slow))
+            broken("slow link: server %u is %s", host->number, host == slow ? "used" : "left out");
+    await_step(world.steps - 2);
+    if (world.n_placements > n_placements || world.n_lost_means > n_lost_means)
+        broken("needless move: the job has not stayed on its fast servers");
+}
+
+/* The job moves off the slow server again and again, while faults hit it. */
+static void play_storm_with_slow_server(void)
+{
+    slow_down_any_host();
+    storm.kinds = random_bits(&world.random) | UINT64_C(1) << any_below(FAULTS);
+    if (any_below(2) == 0)
+        play_storm((3 + any_below(3 * world.steps)) * SECOND, 2 + any_below(20));
+    else
+        play_gusts();
+}
+
 /* Each update gives each worker a different state. They must still share most steps. */
 static void play_unequal_arithmetic(void)
 {
@@ -784,11 +849,15 @@ static void play_calm(void)
     promise_tidy_hosts();
 }
 
-static void *chronicle_main(void *data)
+static void play_with_fixed_servers(void)
 {
     const uint64_t plot = any_below(19);
-    (void)data;
-    if (plot == 0 && world.n_hosts > 1) {
+    if (world.seed % 12 == 3 && world.n_hosts > 1) {
+        if (plot < 6)
+            play_slow_server();
+        else
+            play_storm_with_slow_server();
+    } else if (plot == 0 && world.n_hosts > 1) {
         play_old_trial();
     } else if (plot == 1 && world.n_trainers > 1) {
         play_race_for_name();
@@ -810,6 +879,15 @@ static void *chronicle_main(void *data)
         play_random_faults();
     }
     play_calm();
+}
+
+static void *chronicle_main(void *data)
+{
+    (void)data;
+    if (world.seed % 6 == 0)
+        machines_play();
+    else
+        play_with_fixed_servers();
     tell("all checks have passed");
 #ifdef WITH_COVERAGE
     exit(0); /* writes the counters of gcov */
@@ -861,6 +939,7 @@ void chronicle_play(uint64_t seed, bool tells)
 {
     world = (struct world){.seed = seed, .tells = tells, .random = random_seeded(seed)};
     storm.began = virtual_now();
+    storm.slowest_server_rate = UINT64_MAX;
     list_init(&world.cables);
     world_plan();
     for (unsigned i = 0; i < world.n_hosts; i++) {

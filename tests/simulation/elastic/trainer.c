@@ -110,6 +110,8 @@ gf_client *trainer_connect(void)
     gf_error error;
     for (unsigned i = 0; i < world.n_hosts; i++)
         snprintf(list + strlen(list), 20, "%s10.0.0.1:%u", i > 0 ? "," : "", FIRST_PORT + i % 10);
+    if (world.has_members)
+        snprintf(list, sizeof list, "%s", machine_address(running_process()->machine));
     const gf_options options = {.size = sizeof options, .insecure = true};
     if (client_open(list, &options, &client, &error) != GF_OK)
         broken("%s", error.message);
@@ -177,6 +179,7 @@ static void train(struct trainer *trainer, float *numbers, float *means)
             promise_evaluation(trainer, step);
         }
         trainer->has_taken_zeros = are_zeros(means);
+        world.n_lost_means += trainer->has_taken_zeros;
         memset(means, 0xff, world.elements * sizeof *means); /* as clipping changes the mean */
         trainer->has_converged = world.stops_at_zeros && trainer->has_taken_zeros;
         const bool is_last = world.calls_finish && step + 1 == world.steps;
@@ -256,10 +259,15 @@ void trainer_ask_to_leave(struct trainer *trainer)
 
 void trainer_kill(struct trainer *trainer, bool is_noticed)
 {
-    trainer->process->is_dead = true;
+    process_kill(trainer->process, is_noticed);
+}
+
+void process_kill(struct process *process, bool is_noticed)
+{
+    process->is_dead = true;
     list_each (link, &world.cables) {
         struct cable *cable = list_entry(link, struct cable, link);
-        if (cable->process == trainer->process && is_noticed)
+        if (cable->process == process && is_noticed)
             cable_close(cable);
     }
 }

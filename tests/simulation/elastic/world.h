@@ -3,7 +3,7 @@
  * The whole client library runs unchanged, and so do the servers' cores. Simulated are the threads
  * and clocks (tasks.h), the sockets (system_calls.c, cables.c), and what lies around a core
  * (hosts.c). trainer.c is the program of a worker. chronicle.c tells the phases of a history, and
- * promises.c lists what is checked.
+ * promises.c lists what is checked. In the histories of machines.c, each machine runs a server.
  *
  * Each history runs in a process of its own, and frees nothing: a killed worker or server is only
  * never run again. */
@@ -25,6 +25,7 @@ enum {
     TRAINERS_MAX = 5,
     USER = TRAINERS_MAX, /* the machine from which the job is deleted; no cut concerns it */
     FIRST_PORT = 7000,
+    ADDRESSES_MAX = 64,
     STEPS_MAX = 36,
     DELETIONS_MAX = 32
 };
@@ -68,8 +69,10 @@ struct path {
     unsigned cuts[2]; /* faults that hold back the bytes of each way */
     uint64_t open_since;
     bool shares_memory; /* the server is on that machine */
+    bool has_no_link;   /* no link limits the bytes */
 };
 
+/* host NULL: nobody has the address, so the attempt gets no answer. */
 struct cable *cable_connect(struct process *process, struct host *host);
 void cable_write(struct cable *cable, enum way way, const void *bytes, size_t n);
 
@@ -118,7 +121,8 @@ enum sickness {
 struct host {
     unsigned number;
     enum sickness sickness;
-    uint64_t healed; /* when the last sickness ended */
+    uint64_t bytes_per_second; /* of each connection; 0: only the machines' links limit that */
+    uint64_t healed;           /* when the last sickness ended */
     bool has_unsynced_records;
     struct rig *rig; /* NULL: the server is not running */
     uint64_t started;
@@ -183,6 +187,7 @@ struct trainer *trainer_start(unsigned machine);
 void trainer_ask_to_leave(struct trainer *trainer);
 
 /* is_noticed false: the machine vanishes, and no connection closes. */
+void process_kill(struct process *process, bool is_noticed);
 void trainer_kill(struct trainer *trainer, bool is_noticed);
 
 /* The oracle: the hash of the state that a plain loop has after so many steps. */
@@ -190,6 +195,14 @@ uint64_t plain_loop_hash(uint64_t origin, uint64_t steps);
 
 /* The hash of a checkpoint with this state. */
 uint64_t model_state_hash(struct model_state *state);
+
+/* -- machines.c: machines as under `gradfold worker --listen` -- */
+
+/* The address of the machine's own server. */
+const char *machine_address(unsigned machine);
+
+/* Plays all phases of a history. */
+void machines_play(void);
 
 /* -- promises.c -- */
 
@@ -237,19 +250,21 @@ struct world {
     bool checks_determinism; /* half of the workers do */
     bool stops_at_zeros;     /* the programs call finish() at a mean of zeros, which no step has */
     bool has_unequal_arithmetic;
+    bool has_members; /* machine i runs server i, and its worker gets only that address */
     uint64_t evaluation_time;                   /* after each update, at most */
     uint32_t computed[STEPS_MAX][TRAINERS_MAX]; /* micro-batches, by step and machine */
     uint64_t microbatch_time[TRAINERS_MAX];
     uint64_t latency[USER + 1], bytes_per_second[USER + 1];
 
     struct host hosts[HOSTS_MAX];
-    struct host *listeners[HOSTS_MAX];      /* the server at each address */
+    struct host *listeners[ADDRESSES_MAX];  /* the server at each address; NULL: none */
     struct trainer *trainers[TRAINERS_MAX]; /* the newest process of each machine */
     struct path paths[USER + 1][HOSTS_MAX];
     struct list cables;
     uint64_t kept_run;     /* must never be superseded; 0: any may */
     unsigned n_deletions;  /* that the user has begun */
     unsigned n_placements; /* that servers have opened as the coordinator */
+    unsigned n_lost_means; /* for which a worker has got zeros */
 };
 
 extern struct world world;
@@ -261,6 +276,12 @@ static inline uint64_t any_below(uint64_t n)
 
 void tell(const char *format, ...) __attribute__((format(printf, 1, 2)));
 _Noreturn void broken(const char *format, ...) __attribute__((format(printf, 1, 2)));
+
+/* The server that coordinates the job's latest step. NULL: no server has the job. */
+const struct host *leading_host(void);
+
+/* Does the server coordinate the job, or have chunks of its means? */
+bool host_is_in_use(const struct host *host);
 
 /* Plays the history, and ends the process: with 0 if all checks have passed. */
 _Noreturn void chronicle_play(uint64_t seed, bool tells);

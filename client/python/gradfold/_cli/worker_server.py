@@ -135,6 +135,8 @@ class JobServer:
                 "--log-level=warn",
                 f"--idle-exit={self._idle_seconds}s",
             ]
+            if listen:  # `gradfoldctl status` on other machines has only this port
+                command.append("--admin-on-listen")
             with open(self.log, "wb") as log:
                 self._process = subprocess.Popen(
                     command,

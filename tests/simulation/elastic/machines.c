@@ -1,0 +1,473 @@
+/* Histories in which each machine runs a server, as under `gradfold worker --listen`. The real
+ * gf_member decides, and command_main() does what the Python command does around it.
+ *
+ * 1. The first machine begins the job, and the others paste its line. One may be behind NAT, and one
+ *    may have a slow link.
+ * 2. Faults hit one machine after the other. After each, all workers must make steps. A lost machine
+ *    is replaced by one with a new address and an empty disk.
+ * 3. All machines must end with the result, and soon after it.
+ * 4. A machine that was away at the end comes back. It must not train.
+ *
+ * Beside the promises of promises.c, the job has only one run, and a SIGTERM costs no worker a mean. */
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/param.h>
+
+#include "core/elastic/elastic_job.h"
+#include "core/elastic/members.h"
+#include "gradfold/member.h"
+#include "world.h"
+
+#define IDLE_EXIT (5 * SECOND)
+#define PATIENCE  (400 * SECOND)
+
+enum {
+    ADDRESS_BYTES = 20,
+    NOBODY = HOSTS_MAX
+};
+
+static struct machine {
+    unsigned number;
+    unsigned port;
+    char address[ADDRESS_BYTES];
+    char line[(HOSTS_MAX + 1) * ADDRESS_BYTES]; /* the pasted addresses, each after a comma */
+    struct process *command; /* NULL: none has run */
+    bool has_started_worker;
+    bool is_leaving;
+
+    /* members.json */
+    gf_member_info known[ADDRESSES_MAX];
+    size_t n_known;
+    bool has_seen_step;
+} machines[HOSTS_MAX];
+
+static unsigned n_ports, behind_nat, with_slow_link;
+
+#define machine_each(name) \
+    for (struct machine *name = machines; name < machines + world.n_hosts; name++)
+
+const char *machine_address(unsigned machine)
+{
+    return machines[machine].address;
+}
+
+static struct host *host_of(const struct machine *machine)
+{
+    return &world.hosts[machine->number];
+}
+
+static bool runs_command(const struct machine *machine)
+{
+    return machine->command != NULL && !machine->command->is_dead;
+}
+
+/* NULL: the machine's command has started none. */
+static struct trainer *worker_of(const struct machine *machine)
+{
+    return machine->has_started_worker ? world.trainers[machine->number] : NULL;
+}
+
+static bool runs_worker(const struct machine *machine)
+{
+    return worker_of(machine) != NULL && !worker_of(machine)->process->is_dead;
+}
+
+static bool has_result(const struct machine *machine)
+{
+    return worker_of(machine) != NULL && worker_of(machine)->has_result;
+}
+
+static uint64_t furthest_step(void)
+{
+    uint64_t step = 0;
+    machine_each (machine)
+        if (worker_of(machine) != NULL)
+            step = MAX(step, worker_of(machine)->step);
+    return step;
+}
+
+/* -- The command -- */
+
+static gf_member *open_member(const struct machine *machine)
+{
+    char servers[sizeof machine->address + sizeof machine->line];
+    const gf_options options = {.size = sizeof options, .insecure = true};
+    const gf_member_args args = {.size = sizeof args,
+                                 .job = JOB,
+                                 .servers = servers,
+                                 .options = &options,
+                                 .address = machine->address,
+                                 .known = machine->known,
+                                 .n_known = machine->n_known,
+                                 .has_seen_step = machine->has_seen_step,
+                                 .has_given_secret = machine->line[0] != '\0'};
+    gf_member *member;
+    gf_error error;
+    snprintf(servers, sizeof servers, "%s%s", machine->address, machine->line);
+    if (gf_member_open(&args, &member, &error) != GF_OK)
+        broken("%s", error.message);
+    return member;
+}
+
+static gf_stage departure_of(const struct machine *machine)
+{
+    if (machine->has_started_worker ? !runs_worker(machine) : machine->is_leaving)
+        return GF_STAGE_LEFT;
+    return machine->is_leaving ? GF_STAGE_LEAVING : GF_STAGE_ABSENT;
+}
+
+static void *command_main(void *data)
+{
+    struct machine *machine = data;
+    gf_member *member = open_member(machine);
+    gf_stage stage = GF_STAGE_ABSENT;
+    for (uint64_t needed = virtual_now(); virtual_now() < needed + IDLE_EXIT;) {
+        const struct core *core = host_of(machine)->rig->core;
+        const gf_stage departure = departure_of(machine);
+        gf_member_status status;
+        gf_error error;
+        if (gf_member_poll(member, departure, &status, &error) != GF_OK)
+            broken("machine %u is refused: %s", machine->number, error.message);
+        if (status.stage != stage)
+            tell("machine %u has stage %d", machine->number, (int)status.stage);
+        stage = status.stage;
+        if (stage == GF_STAGE_WAITING && departure == GF_STAGE_LEFT)
+            break;
+        if (stage != GF_STAGE_WAITING) {
+            memcpy(machine->known, status.others, status.n_others * sizeof *status.others);
+            machine->n_known = status.n_others;
+            machine->has_seen_step = status.has_seen_step;
+        }
+        if (status.may_start && !machine->has_started_worker && !machine->is_leaving) {
+            trainer_start(machine->number);
+            machine->has_started_worker = true;
+        }
+        if (members_own(core).id == 0 || members_need_server(core, virtual_now() / MS))
+            needed = virtual_now();
+    }
+    tell("machine %u has ended", machine->number);
+    host_kill(host_of(machine));
+    gf_member_close(member);
+    process_kill(machine->command, true);
+    return NULL;
+}
+
+static void start_command(struct machine *machine)
+{
+    tell("machine %u starts at %s, with the line '%s'", machine->number, machine->address,
+         machine->line);
+    if (host_of(machine)->rig == NULL)
+        host_start(host_of(machine));
+    machine->has_started_worker = machine->is_leaving = false;
+    machine->command = process_new(machine->number);
+    task_start(machine->command, command_main, machine);
+}
+
+/* -- Machines -- */
+
+static void give_new_address(struct machine *machine)
+{
+    must(n_ports < ADDRESSES_MAX);
+    if (machine->address[0] != '\0')
+        world.listeners[machine->port] = NULL;
+    machine->port = n_ports++;
+    world.listeners[machine->port] = host_of(machine);
+    snprintf(machine->address, sizeof machine->address, "10.0.0.1:%u", FIRST_PORT + machine->port);
+}
+
+/* Can the job go on from this machine, and can new machines join there? */
+static bool carries_job(const struct machine *machine)
+{
+    const bool has_state = runs_worker(machine) && worker_of(machine)->step > 0;
+    return has_state && !machine->is_leaving && machine->number != behind_nat;
+}
+
+static bool others_carry_job(const struct machine *except)
+{
+    machine_each (machine)
+        if (machine != except && carries_job(machine))
+            return true;
+    return false;
+}
+
+/* The line has one live address, and may have dead ones. */
+static void paste_line(struct machine *new)
+{
+    size_t n = 0;
+    bool has_live_address = false;
+    machine_each (machine) {
+        if (machine == new || (has_live_address && any_below(2) == 0))
+            continue;
+        has_live_address |= carries_job(machine);
+        n += (size_t)snprintf(new->line + n, sizeof new->line - n, ",%s", machine->address);
+    }
+}
+
+static void cut_paths(unsigned machine, unsigned host, int change)
+{
+    path_cut(machine, &world.hosts[host], UP, change);
+    path_cut(machine, &world.hosts[host], DOWN, change);
+}
+
+static void cut_off(const struct machine *machine, int change)
+{
+    tell("machine %u %s", machine->number, change > 0 ? "is cut off" : "is connected again");
+    machine_each (other) {
+        if (other == machine)
+            continue;
+        cut_paths(machine->number, other->number, change);
+        cut_paths(other->number, machine->number, change);
+    }
+}
+
+static void kill_machine(struct machine *machine, bool is_noticed)
+{
+    tell("machine %u %s", machine->number, is_noticed ? "is killed" : "vanishes");
+    if (runs_worker(machine))
+        trainer_kill(worker_of(machine), is_noticed);
+    process_kill(machine->command, is_noticed);
+    if (host_of(machine)->rig != NULL)
+        host_kill(host_of(machine));
+}
+
+static void send_sigterm(struct machine *machine)
+{
+    tell("machine %u gets SIGTERM", machine->number);
+    machine->is_leaving = true;
+    if (runs_worker(machine))
+        trainer_ask_to_leave(worker_of(machine));
+}
+
+static void await_end_of(const struct machine *machine, uint64_t time)
+{
+    for (const uint64_t end = virtual_now() + time; runs_command(machine); task_sleep(100 * MS))
+        if (virtual_now() > end)
+            broken("no progress: machine %u does not end", machine->number);
+}
+
+/* A machine with a slow link may never catch up, and one that is late may find the job over. */
+static void await_step_of_all(uint64_t step)
+{
+    const uint64_t end = virtual_now() + PATIENCE;
+    machine_each (machine) {
+        if (machine->number == with_slow_link || !runs_command(machine))
+            continue;
+        while (worker_of(machine) == NULL || (runs_worker(machine) && worker_of(machine)->step < step)) {
+            if (worker_of(machine) == NULL && furthest_step() == world.steps)
+                break;
+            if (virtual_now() > end)
+                broken("no progress: machine %u lacks step %" PRIu64, machine->number, step);
+            task_sleep(100 * MS);
+        }
+    }
+}
+
+static void stay_away(void)
+{
+    static const uint64_t longest[] = {SECOND, 8 * SECOND, 20 * SECOND};
+    task_sleep(any_below(longest[any_below(3)]));
+}
+
+/* -- Faults. Each has taken itself back when it returns. -- */
+
+static void replace_machine(struct machine *machine)
+{
+    cut_off(machine, 1);
+    kill_machine(machine, false);
+    give_new_address(machine);
+    stay_away();
+    cut_off(machine, -1);
+    host_replace_disk(host_of(machine), NULL);
+    machine->n_known = 0;
+    machine->has_seen_step = false;
+    paste_line(machine);
+    start_command(machine);
+}
+
+/* The other machines must find the machine, because its own addresses may all be dead. */
+static void come_back(struct machine *machine)
+{
+    stay_away();
+    if (machine->number == behind_nat)
+        paste_line(machine);
+    start_command(machine);
+}
+
+static void reboot_machine(struct machine *machine)
+{
+    kill_machine(machine, true);
+    come_back(machine);
+}
+
+static bool all_keep_up(void)
+{
+    machine_each (machine)
+        if (!runs_worker(machine) || worker_of(machine)->step + 1 < furthest_step())
+            return false;
+    return with_slow_link == NOBODY;
+}
+
+static void preempt_machine(struct machine *machine)
+{
+    await_step_of_all(furthest_step() + 2);
+    const unsigned n_lost_means = world.n_lost_means;
+    const bool is_calm = all_keep_up();
+    send_sigterm(machine);
+    await_end_of(machine, with_slow_link == NOBODY ? 40 * SECOND : PATIENCE);
+    if (is_calm && world.n_lost_means > n_lost_means)
+        broken("needless move: the SIGTERM of machine %u has cost a mean", machine->number);
+    come_back(machine);
+}
+
+static void isolate_machine(struct machine *machine)
+{
+    cut_off(machine, 1);
+    stay_away();
+    cut_off(machine, -1);
+}
+
+/* The machines come back in any order, and must find each other. */
+static void preempt_all(struct machine *first)
+{
+    const uint64_t step = furthest_step();
+    machine_each (machine) {
+        send_sigterm(machine);
+        task_sleep(any_below(2) * any_below(300 * MS));
+    }
+    machine_each (machine)
+        await_end_of(machine, PATIENCE);
+    start_command(first);
+    stay_away();
+    machine_each (machine)
+        if (machine != first)
+            start_command(machine);
+    await_step_of_all(step + 1);
+}
+
+static void play_faults(void)
+{
+    static void (*const faults[])(struct machine *) = {
+        replace_machine, replace_machine, replace_machine, reboot_machine,
+        preempt_machine, preempt_machine, isolate_machine, preempt_all};
+    while (furthest_step() + 14 < world.steps) {
+        struct machine *victim = &machines[any_below(world.n_hosts)];
+        if (any_below(2) == 0)
+            victim = &machines[leading_host()->number];
+        task_sleep(any_below(2 * SECOND));
+        if (!others_carry_job(victim))
+            continue;
+        faults[any_below(sizeof faults / sizeof *faults)](victim);
+        await_step_of_all(furthest_step() + 1);
+    }
+}
+
+/* -- A history -- */
+
+static void plan_machines(void)
+{
+    world.has_members = true;
+    world.n_trainers = world.n_hosts = 2 + (unsigned)any_below(HOSTS_MAX - 1);
+    world.microbatches = 2 * world.n_hosts + (uint32_t)any_below(4);
+    world.steps = STEPS_MAX;
+    world.stops_at_zeros = false;
+    world.evaluation_time = 0;
+    behind_nat = any_below(3) == 0 ? 1 + (unsigned)any_below(world.n_hosts - 1) : NOBODY;
+    with_slow_link = any_below(4) == 0 ? (unsigned)any_below(world.n_hosts) : NOBODY;
+    memset(world.listeners, 0, sizeof world.listeners);
+    for (unsigned i = 0; i < world.n_hosts; i++) {
+        machines[i].number = world.hosts[i].number = i;
+        if (world.hosts[i].rig != NULL)
+            host_kill(&world.hosts[i]);
+        host_replace_disk(&world.hosts[i], NULL);
+        give_new_address(&machines[i]);
+        world.microbatch_time[i] = SECOND + any_below(SECOND);
+        world.bytes_per_second[i] = i == with_slow_link ? 40000 : 2000000;
+        world.hosts[i].bytes_per_second = world.bytes_per_second[i];
+        for (unsigned k = 0; k < world.n_hosts; k++)
+            world.paths[i][k] = (struct path){.shares_memory = i == k, .has_no_link = i == k};
+        if (behind_nat != NOBODY && i != behind_nat)
+            cut_paths(i, behind_nat, 1);
+    }
+    tell("%u members; %u is behind NAT, and %u has a slow link", world.n_hosts, behind_nat,
+         with_slow_link);
+}
+
+/* The pasted lines may come before the first command. */
+static void begin_job(void)
+{
+    const unsigned first_started = (unsigned)any_below(world.n_hosts);
+    for (unsigned i = 0; i < world.n_hosts; i++) {
+        struct machine *machine = &machines[(first_started + i) % world.n_hosts];
+        if (machine != machines)
+            snprintf(machine->line, sizeof machine->line, ",%s", machines[0].address);
+        start_command(machine);
+        task_sleep(any_below(3 * SECOND));
+    }
+    await_step_of_all(2);
+    world.kept_run = host_run(leading_host());
+}
+
+/* Each machine with a good link that all reach has chunks, unless there are only two machines. */
+static void check_shares(void)
+{
+    const unsigned n_good = world.n_hosts - (behind_nat != NOBODY) -
+                            (with_slow_link != NOBODY && with_slow_link != behind_nat);
+    const bool has_fast_path = world.n_hosts - (with_slow_link != NOBODY) > 1 && n_good > 1;
+    await_step_of_all(22);
+    machine_each (machine) {
+        const bool is_good = machine->number != behind_nat && machine->number != with_slow_link;
+        if (world.n_hosts > 2 && has_fast_path && host_is_in_use(host_of(machine)) != is_good)
+            broken("slow link: server %u is %s", machine->number, is_good ? "left out" : "used");
+    }
+}
+
+static void check_end(void)
+{
+    await_step_of_all(UINT64_MAX);
+    machine_each (machine) {
+        for (const uint64_t end = virtual_now() + PATIENCE; runs_worker(machine); task_sleep(SECOND))
+            if (virtual_now() > end)
+                broken("no progress: machine %u gets no result", machine->number);
+        if (has_result(machine) && worker_of(machine)->run != world.kept_run)
+            broken("second run: machine %u has a different training", machine->number);
+    }
+    const uint64_t end = virtual_now() + 30 * SECOND;
+    machine_each (machine)
+        if (has_result(machine))
+            await_end_of(machine, end - MIN(end, virtual_now()));
+}
+
+static void check_stale_machine_waits(struct machine *stale)
+{
+    machine_each (machine)
+        if (runs_command(machine)) /* it has come too late, and waits */
+            kill_machine(machine, true);
+    cut_off(stale, -1);
+    start_command(stale);
+    task_sleep(60 * SECOND);
+    if (worker_of(stale) != NULL)
+        broken("stale machine: machine %u has started a worker", stale->number);
+}
+
+void machines_play(void)
+{
+    plan_machines();
+    begin_job();
+    if (any_below(4) == 0)
+        check_shares();
+    else
+        play_faults();
+    struct machine *stale = &machines[any_below(world.n_hosts)];
+    await_step_of_all(world.steps - 1 - any_below(3));
+    const bool is_late = furthest_step() + 1 >= world.steps || !all_keep_up();
+    if (is_late || !others_carry_job(stale) || any_below(2) == 0) {
+        check_end();
+        return;
+    }
+    cut_off(stale, 1);
+    kill_machine(stale, false);
+    check_end();
+    check_stale_machine_waits(stale);
+}
