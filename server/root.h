@@ -29,6 +29,7 @@ struct io_loop {
 };
 
 enum {
+    PASSED_CLIENTS_MAX = 64, /* HTTP clients on their way from an I/O loop to the admin server */
     WRITERS = 4 /* threads that write to a disk; it is fastest with several writes at a time */
 };
 
@@ -71,6 +72,8 @@ struct server {
     struct list done_actions; /* struct action.link: their events are still to be sent */
     unsigned storing;         /* sums that the store copies, and blobs that it reads */
     uint64_t wake_at_ms;      /* when the core needs a tick */
+    struct stream passed_clients[PASSED_CLIENTS_MAX]; /* HTTP clients for the admin server */
+    unsigned n_passed_clients;
     bool stopping;
     unsigned threads; /* I/O threads that still run */
 
@@ -87,6 +90,7 @@ struct server {
     /* For the first loop's thread only. */
     struct admin *admin; /* NULL: none, or closed */
     uv_async_t wakeup;   /* sent by other loops: wake_at_ms has changed, or a stop can continue */
+    uv_async_t client_passed; /* sent by any loop: passed_clients has grown */
     uv_timer_t tick;
     uv_timer_t stop_timer;
     /* Fires each second, for changed certificates and tokens, and for the log. */

@@ -19,6 +19,7 @@
 #include <errno.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/random.h>
 #include <sys/resource.h>
 #include <unistd.h>
@@ -90,16 +91,50 @@ static bool make_core(struct server *s)
     return s->core && (s->history || !o->has_admin);
 }
 
+/* As handshakes.pass_http. The admin server runs only on the first loop. */
+static void server_pass_http(struct server *s, struct stream stream)
+{
+    uv_mutex_lock(&s->mutex);
+    const bool is_taken = !s->stopping && s->n_passed_clients < PASSED_CLIENTS_MAX;
+    if (is_taken) {
+        s->passed_clients[s->n_passed_clients++] = stream;
+        uv_async_send(&s->client_passed);
+    }
+    uv_mutex_unlock(&s->mutex);
+    if (!is_taken)
+        stream.transport->close(&stream);
+}
+
+/* Gives the passed clients to the admin server, or closes them if the server stops. */
+static void server_on_client_passed(uv_async_t *async)
+{
+    struct server *s = async->data;
+    struct stream streams[PASSED_CLIENTS_MAX];
+    uv_mutex_lock(&s->mutex);
+    const unsigned n = s->n_passed_clients;
+    memcpy(streams, s->passed_clients, n * sizeof *streams);
+    s->n_passed_clients = 0;
+    uv_mutex_unlock(&s->mutex);
+    for (unsigned i = 0; i < n; i++) {
+        if (s->admin && !s->stopping)
+            admin_take_client(s->admin, streams[i]);
+        else
+            streams[i].transport->close(&streams[i]);
+    }
+}
+
 static void make_handles(struct server *s)
 {
     uv_loop_t *loop = s->loops[0].uv;
     must(uv_async_init(loop, &s->wakeup, server_on_wakeup) == 0);
+    must(uv_async_init(loop, &s->client_passed, server_on_client_passed) == 0);
     uv_timer_init(loop, &s->tick);
     uv_timer_init(loop, &s->stop_timer);
     uv_timer_init(loop, &s->second);
     uv_prepare_init(loop, &s->stop_check);
     s->wakeup.data = s->tick.data = s->stop_timer.data = s->stop_check.data = s->second.data = s;
-    s->handles = 5;
+    s->client_passed.data = s;
+    s->handles = 6;
 }
 
 static void free_parts(struct server *s)
@@ -137,6 +172,8 @@ struct server *server_new(uv_loop_t *loop, const struct server_options *options,
         return NULL;
     }
     make_handles(s);
+    if (options->admin_on_listen)
+        s->handshakes.pass_http = server_pass_http;
     return s;
 }
 
@@ -406,6 +443,8 @@ static void finish_stop(struct server *s)
     if (s->admin || !loops_closed(s) || uv_is_closing((uv_handle_t *)&s->tick))
         return;
     uv_close((uv_handle_t *)&s->wakeup, server_on_handle_closed);
+    server_on_client_passed(&s->client_passed);
+    uv_close((uv_handle_t *)&s->client_passed, server_on_handle_closed);
     uv_close((uv_handle_t *)&s->tick, server_on_handle_closed);
     uv_close((uv_handle_t *)&s->stop_timer, server_on_handle_closed);
     uv_close((uv_handle_t *)&s->second, server_on_handle_closed);

@@ -27,6 +27,25 @@ enum {
 
 static void admin_on_retry(uv_timer_t *timer);
 
+static void admin_make_room(struct admin *admin)
+{
+    /* With TLS, libmicrohttpd also counts replaced clients until its next run. */
+    const unsigned factor = admin->config.credentials ? 2 : 1;
+    if (admin->n_connections >= factor * admin->config.limits.connections)
+        http_drop_oldest(admin);
+}
+
+void admin_take_client(struct admin *admin, struct stream stream)
+{
+    struct ip_address peer = {.length = sizeof peer.v6};
+    if (getpeername(stream.fd, &peer.any, &peer.length) != 0) {
+        stream.transport->close(&stream);
+        return;
+    }
+    admin_make_room(admin);
+    tunnels_add(admin, stream, &peer);
+}
+
 /* Handshakes begin later. Else a flood would fill the queue of the kernel, which drops the clients
  * of all addresses. */
 static void admin_on_connection(uv_poll_t *poll, int status, int events)
@@ -43,12 +62,9 @@ static void admin_on_connection(uv_poll_t *poll, int status, int events)
         }
         if (fd < 0)
             break; /* the loop calls again if other clients wait */
-        /* With TLS, libmicrohttpd also counts replaced clients until its next run. */
-        const unsigned factor = admin->config.credentials ? 2 : 1;
-        if (admin->n_connections >= factor * admin->config.limits.connections)
-            http_drop_oldest(admin);
+        admin_make_room(admin);
         if (admin->config.credentials)
-            tunnels_add(admin, fd, &peer);
+            tunnels_add(admin, stream_of(&transport_tcp, fd), &peer);
         else
             http_add(admin, fd, &peer);
     }

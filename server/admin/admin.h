@@ -20,6 +20,7 @@
 #include "core/core.h"
 #include "log/log.h"
 #include "proto/ip_address.h"
+#include "proto/transport.h"
 
 /* Limits for HTTP clients. 0 selects the default. */
 struct admin_limits {
@@ -83,6 +84,10 @@ struct admin;
  * The loop must run once more then, to close handles. */
 MUST_USE struct admin *admin_new(uv_loop_t *loop, struct ip_address *address,
                                  const struct admin_config *config, struct error *error);
+
+/* Takes a client from a different port, whose TLS handshake is complete. The rules and limits of the
+ * admin server's own port apply. Do not call this function after admin_stop(). */
+void admin_take_client(struct admin *admin, struct stream stream);
 
 /* Sets the answer of /readyz. */
 void admin_set_state(struct admin *admin, enum admin_state state);

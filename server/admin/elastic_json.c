@@ -6,6 +6,7 @@
 
 #include "admin/http.h"
 #include "admin/outlook.h"
+#include "core/elastic/members.h"
 #include "core/elastic/presence.h"
 #include "core/elastic/tombstones.h"
 
@@ -78,6 +79,37 @@ void elastic_write_tombstones(struct text *out, const struct core *core)
         write_run_id(out, t->run);
     }
     text_add(out, n > 0 ? "]," : "");
+}
+
+static void write_member(struct text *out, const struct job_member *member, bool is_own)
+{
+    static const char *const stages[] = {
+        [STAGE_NONE] = "absent",     [STAGE_LEFT] = "left",      [STAGE_LEAVING] = "leaving",
+        [STAGE_WAITING] = "waiting", [STAGE_JOINED] = "working", [STAGE_FIRST] = "working"};
+    text_format(out, "{\"id\":\"%016" PRIx64 "\"", member->id);
+    text_string(out, "address", member->address);
+    text_string(out, "stage", member->stage <= STAGE_FIRST ? stages[member->stage] : "unknown");
+    text_bool(out, "present", member->stage != STAGE_NONE);
+    text_number(out, "silent_ms", (uint64_t)member->silent_s * 1000);
+    text_bool(out, "reached", is_own || member->is_reached);
+    text_bool(out, "this_machine", is_own);
+    text_add(out, "}");
+}
+
+void elastic_write_members(struct text *out, const struct core *core)
+{
+    const struct job_member own = members_own(core);
+    const struct job_member *known;
+    const size_t n_known = members_known(core, &known);
+    if (own.id == 0)
+        return;
+    text_add(out, "\"members\":[");
+    write_member(out, &own, true);
+    for (size_t i = 0; i < n_known; i++) {
+        text_add(out, ",");
+        write_member(out, &known[i], false);
+    }
+    text_add(out, "],");
 }
 
 uint32_t elastic_exclusions(struct text *out, const struct elastic_job *elastic, uint64_t now_ms)

@@ -62,8 +62,8 @@ static inline uint64_t age_at(uint64_t now_ms, uint64_t since_ms)
 
 /* -- tunnel.c -- */
 
-/* Takes a new connection that may use TLS. */
-void tunnels_add(struct admin *admin, int fd, const struct ip_address *peer);
+/* Takes a new connection that may use TLS, or one whose TLS handshake is complete. */
+void tunnels_add(struct admin *admin, struct stream stream, const struct ip_address *peer);
 void tunnels_close(struct admin *admin);
 
 /* -- http.c -- */
@@ -150,6 +150,9 @@ uint32_t elastic_exclusions(struct text *out, const struct elastic_job *elastic,
 
 /* Writes the tombstones, if any, as the first member of a JSON object, with a comma. */
 void elastic_write_tombstones(struct text *out, const struct core *core);
+
+/* Like elastic_write_tombstones(), for the machines of the job, if one of them runs this server. */
+void elastic_write_members(struct text *out, const struct core *core);
 
 /* Both add members to the JSON object of a part for which part_shows_elastic_job() is true. The
  * details are the live workers, the events and the open micro-batches. */

@@ -288,6 +288,7 @@ struct MHD_Response *jobs_response(const struct admin *admin, bool parts)
     text_add(&s->answer.text, "{");
     admin_lock(admin);
     elastic_write_tombstones(&s->answer.text, admin->config.core);
+    elastic_write_members(&s->answer.text, admin->config.core);
     text_add(&s->answer.text, "\"jobs\":[");
     for (const struct job *job = NULL; (job = core_next_job(admin->config.core, job)) != NULL;)
         if (principal_sees(&admin->principal, job->name))

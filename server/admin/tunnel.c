@@ -4,7 +4,7 @@
  * 1. The first byte tells whether the client uses TLS. A plain client on this machine goes to
  *    libmicrohttpd. A plain client on another machine is told to use https, unless the server has
  *    an admin key: see route.c.
- * 2. The TLS handshake.
+ * 2. The TLS handshake. A client from the port for workers has done steps 1 and 2 there.
  * 3. libmicrohttpd gets one end of a socket pair, and bytes are carried between both sockets.
  * 4. One side ends: the other side gets the rest, and then its end, too.
  *
@@ -257,15 +257,16 @@ static void tunnel_on_ready(uv_poll_t *poll, int status, int events)
     admin->tunnels_ns += uv_hrtime() - start_ns;
 }
 
-void tunnels_add(struct admin *admin, int fd, const struct ip_address *peer)
+void tunnels_add(struct admin *admin, struct stream stream, const struct ip_address *peer)
 {
+    const int fd = stream.fd;
     struct unauthenticated *set = &admin->unauthenticated;
     if (set->n >= admin->config.limits.connections)
         tunnel_close(list_entry(unauthenticated_most(set, set->n / 2)->places.next, struct tunnel,
                                 place.link));
     struct tunnel *t = calloc(1, sizeof *t);
     if (!t || uv_poll_init(admin->timer.loop, &t->outer_poll, fd) != 0) {
-        close(fd);
+        stream.transport->close(&stream);
         free(t);
         return;
     }
@@ -273,7 +274,7 @@ void tunnels_add(struct admin *admin, int fd, const struct ip_address *peer)
     t->outer_poll.data = t->timer.data = t;
     t->handles = 2;
     t->admin = admin;
-    t->outer = stream_of(&transport_tcp, fd);
+    t->outer = stream;
     t->inner = stream_of(&transport_tcp, -1);
     t->peer = *peer;
     list_append(&admin->tunnels, &t->link);
@@ -281,7 +282,10 @@ void tunnels_add(struct admin *admin, int fd, const struct ip_address *peer)
     admin->open++;
     uv_timer_start(&t->timer, tunnel_on_timer, ARRIVAL_MS, 0);
     tcp_set_options(fd);
-    tunnel_wait(t);
+    if (stream.tls)
+        begin_carrying(t);
+    else
+        tunnel_wait(t);
 }
 
 void tunnels_close(struct admin *admin)

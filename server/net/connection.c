@@ -425,7 +425,13 @@ static void connection_close(struct connection *c)
     sender_drop(&c->sender);
     return_pulls(c);
     handshake_leave(c);
+    const struct handshakes *handshakes = c->net->config.handshakes;
+    const struct stream stream = c->socket.stream;
+    if (c->is_http)
+        c->socket.stream = stream_of(&transport_tcp, -1);
     socket_close(&c->socket, connection_on_closed);
+    if (c->is_http)
+        handshakes->pass_http(handshakes->server, stream);
 }
 
 static bool waits_for_records(struct connection *c)

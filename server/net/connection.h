@@ -105,6 +105,7 @@ struct connection {
     struct principal principal; /* the client and its rights */
     bool must_authenticate;     /* the client must show who it is (handshake.h) */
     bool is_answered; /* the client has entered handshakes.answered, and is unresponsive since */
+    bool is_http;     /* the admin server gets the stream when the connection is closed */
     bool is_admitted; /* the connection counts in handshakes.admitted */
     /* The connection's place among the unauthenticated ones; under the core's mutex. */
     struct unauthenticated_place place;

@@ -7,7 +7,9 @@
  *    waits in the large set `answered`. With its next byte, it changes to `returned`, which is as
  *    small as `unknown`. So the work of unauthenticated clients forms no long queue, and new
  *    clients replace only clients that have made no progress.
- * 3. HTTP clients are told that this is the port for workers.
+ * 3. Plain HTTP clients are told that this is the port for workers. With --admin-on-listen, a client
+ *    that has asked for HTTP in its TLS handshake is passed to the admin server, which checks its
+ *    token and has its own limits.
  * 4. The first request of an unauthenticated client must be Hello, over TLS. Then the client is
  *    known, and gets the usual limits. There is room for max_connections authenticated clients.
  * 5. The token of a later Hello is ignored. Pulls belong to the first token, and must end with it.
@@ -242,7 +244,12 @@ bool handshake_continue(struct connection *c)
         return false;
     }
     if (failure == 0) {
-        c->state = c->rejected ? CONNECTION_DRAINING : CONNECTION_OPEN;
+        const bool serves_http = c->net->config.handshakes->pass_http != NULL && !c->rejected;
+        c->is_http = serves_http && credentials_client_wants_http(tls_of(stream));
+        if (c->is_http)
+            c->must_close = true; /* connection_close() passes the stream on */
+        else
+            c->state = c->rejected ? CONNECTION_DRAINING : CONNECTION_OPEN;
     } else {
         net_warn(c->net, not_admitted, c->name, &error);
         c->must_close = true;

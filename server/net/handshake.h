@@ -8,13 +8,13 @@
 #include "base/error.h"
 #include "base/must.h"
 #include "gradfold.pb-c.h"
+#include "proto/transport.h"
 #include "unauthenticated/unauthenticated.h"
 
 struct connection;
 struct credentials;
 struct net;
 struct server;
-struct stream;
 
 enum {
     HANDSHAKES_MAX = 256,
@@ -32,6 +32,9 @@ struct handshakes {
     bool local_needs_token;              /* clients on this machine must authenticate, too */
     unsigned answered_places;            /* the most clients in `answered` */
     void (*refresh)(struct server *);    /* reads changed files; called before a handshake */
+    /* Takes the TLS stream of an HTTP client, in the thread of any loop. NULL: the port for workers
+     * answers no HTTP. */
+    void (*pass_http)(struct server *, struct stream);
     struct server *server;
 
     /* The connections of all nets. Used with the core's mutex held. */

@@ -30,6 +30,12 @@ const struct command_option options_table[] = {
              "address; off: serve no HTTP",
      .default_text = "127.0.0.1:7434",
      .variable = "GRADFOLDD_ADMIN"},
+    {.name = "admin-on-listen",
+     .kind = OPTION_SWITCH,
+     .help = "serve the pages of --admin on the addresses of --listen, too, but only\n"
+             "over https",
+     .default_text = "off",
+     .variable = "GRADFOLDD_ADMIN_ON_LISTEN"},
     {.name = "admin-key",
      .value = "KEY",
      .kind = OPTION_TEXT,
@@ -357,6 +363,7 @@ static enum command_line_outcome read_addresses(struct command_line *line, struc
             return COMMAND_LINE_WRONG;
     }
     o->has_admin = !o->is_private && strcmp(admin, "off") != 0;
+    o->admin_on_listen = o->has_admin && command_line_on(line, "admin-on-listen");
     if (o->has_admin && !ip_address_parse(admin, &o->admin))
         return command_line_refuse(line, "admin", admin, address_expected);
     for (unsigned i = 0; i < o->n_listen; i++) {

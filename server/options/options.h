@@ -19,6 +19,7 @@ struct server_options {
     struct ip_address listen[OPTIONS_LISTEN_MAX];
     unsigned n_listen; /* 0: workers can use only the Unix socket */
     bool has_admin;
+    bool admin_on_listen; /* the addresses for workers answer https, too */
     struct ip_address admin;
     char admin_key[64 + 1];                /* the secret start of all HTTP paths; "": none */
     char unix_path[OPTIONS_UNIX_PATH_MAX]; /* "": no Unix socket */
