@@ -8,6 +8,7 @@
 #include "access/token.h"
 #include "base/command_line.h"
 #include "output.h"
+#include "running_servers.h"
 
 #define COMMANDS(X) \
     X(describe)     \
@@ -28,9 +29,9 @@
 COMMANDS(X)
 #undef X
 
-/* address: one server or a list. Prints its error. On STATUS_DONE the caller closes *client. */
-enum exit_status command_connect(const char *address, const struct command_line *line,
-                                 gf_client **client);
+/* Connects a command whose first operand is a job: to --server, or else to the server that
+ * `gradfold worker` runs for the job. Prints its error. On STATUS_DONE the caller closes *client. */
+enum exit_status command_connect(const struct command_line *line, gf_client **client);
 
 /* Rows that several commands have. */
 #define OPTION_SERVER                                                             \
@@ -62,7 +63,8 @@ enum exit_status command_connect(const char *address, const struct command_line 
         .name = NULL                                                                           \
     }
 
-/* Reads the root token of the servers that this user starts, such as that of `gradfold worker`.
- * Returns false if there is none, or if the environment names a token. Use it after a server has
- * refused a request. The token pins the user's key, so it is never sent to any other server. */
-bool own_token_read(char text[static TOKEN_TEXT_MAX]);
+/* Reads the root token of a server that `gradfold worker` runs. server NULL: that of the other
+ * servers of this user. Returns false if there is none, or if the environment names a token. Use it
+ * after a server has refused a request. The token pins a key, so it is never sent to any other
+ * server. */
+bool own_token_read(const struct running_server *server, char text[static TOKEN_TEXT_MAX]);

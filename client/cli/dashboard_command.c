@@ -7,6 +7,8 @@
  *   /v1/jobs/NAME         from the server that has the job's main part
  *   /v1/jobs/NAME/rounds  the entries of all servers; "last" has an id for each server
  *
+ * Each request for /v1/jobs also updates which members are asked: see member_list.h.
+ *
  * All paths begin with a random key. Without the address that this command prints, other users of
  * the machine and other dashboards cannot read the jobs.
  *
@@ -23,6 +25,7 @@
 
 #include "dashboard/dashboard.h"
 #include "interrupt.h"
+#include "member_list.h"
 #include "snapshot.h"
 
 enum {
@@ -68,7 +71,7 @@ static json_t *ask_server(struct dashboard *dashboard, size_t i, const char *pat
 {
     struct http_client *server = &dashboard->http.one[i];
     const double start_s = clock_seconds();
-    if (start_s < dashboard->pause_ends_s[i])
+    if (server->is_gone || start_s < dashboard->pause_ends_s[i])
         return NULL;
     json_t *json = http_get_json(server, path);
     if (json != NULL || (server->status != STATUS_TIMEOUT && server->status != STATUS_UNREACHABLE))
@@ -92,33 +95,57 @@ static json_t *refuse(int status, const char *message)
 static json_t *explain_no_response(const struct dashboard *dashboard)
 {
     for (size_t i = 0; i < dashboard->http.n; i++)
-        if (!dashboard->http.one[i].not_found)
+        if (!dashboard->http.one[i].not_found && !dashboard->http.one[i].is_member)
             return refuse(MHD_HTTP_BAD_GATEWAY, dashboard->http.one[i].error);
     return refuse(MHD_HTTP_NOT_FOUND, "no such job");
 }
 
+/* Asks the user's servers for /v1/jobs, and then those of their members. Returns the list of the
+ * members. */
+static json_t *ask_for_jobs(struct dashboard *dashboard, json_t *answers[static SERVERS_MAX])
+{
+    struct http_clients *http = &dashboard->http;
+    size_t i = 0;
+    for (; i < http->n && !http->one[i].is_member; i++)
+        answers[i] = ask_server(dashboard, i, "/v1/jobs");
+    json_t *members = member_list_follow(http, answers);
+    for (; i < http->n; i++)
+        answers[i] = ask_server(dashboard, i, "/v1/jobs");
+    if (json_array_size(members) == 0) { /* members of an earlier request may have a list */
+        json_decref(members);
+        members = member_list_follow(http, answers);
+    }
+    member_list_note_errors(members, http);
+    return members;
+}
+
 static json_t *get_all_jobs(struct dashboard *dashboard)
 {
+    json_t *answers[SERVERS_MAX] = {NULL};
+    json_auto_t *members = ask_for_jobs(dashboard, answers);
     json_auto_t *found = json_object();
     json_auto_t *jobs = json_array();
     json_auto_t *errors = json_array();
+    bool has_answer = false;
     const char *key;
     json_t *job;
     for (size_t i = 0; i < dashboard->http.n; i++) {
-        json_auto_t *answer = ask_server(dashboard, i, "/v1/jobs");
+        json_auto_t *answer = answers[i];
         const json_t *listed = json_object_get(answer, "jobs");
         for (size_t at = 0; at < json_array_size(listed); at++)
             job_add(found, json_array_get(listed, at), false);
-        if (answer == NULL)
+        if (answer == NULL && !dashboard->http.one[i].is_member)
             json_array_append_new(errors, json_string(dashboard->http.one[i].error));
+        has_answer = has_answer || answer != NULL;
     }
-    if (json_array_size(errors) == dashboard->http.n)
+    if (!has_answer)
         return explain_no_response(dashboard);
     json_object_foreach(found, key, job)
     {
         json_array_append(jobs, job);
     }
-    return json_pack("{s:O, s:O}", "jobs", jobs, "errors", errors);
+    return json_pack("{s:O, s:O, s:O*}", "jobs", jobs, "errors", errors, "members",
+                     json_array_size(members) > 0 ? members : NULL);
 }
 
 static json_t *get_one_job(struct dashboard *dashboard, const char *url, const char *nodes)
@@ -152,6 +179,8 @@ static json_t *get_history(struct dashboard *dashboard, const char *url, const c
         char *end = NULL;
         if (after != NULL)
             id = strtoull(after, &end, 10);
+        else if (dashboard->http.one[i].is_member && id > 1)
+            id = 1; /* the member is new, and the browser has none of its entries */
         after = end != NULL && *end == ',' ? end + 1 : NULL;
         snprintf(path, sizeof path, "%s?after=%" PRIu64, url, id);
         json_auto_t *answer = ask_server(dashboard, i, path);

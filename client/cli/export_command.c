@@ -74,7 +74,7 @@ enum exit_status export_command(const struct command_line *line)
     gf_client *client = NULL;
     gf_checkpoint *checkpoint = NULL;
     gf_error error;
-    enum exit_status status = command_connect(command_line_text(line, "server"), line, &client);
+    enum exit_status status = command_connect(line, &client);
     if (status == STATUS_DONE)
         status = print_call(gf_checkpoint_read(client, job, command_line_on(line, "allow-older"),
                                                &checkpoint, &error),

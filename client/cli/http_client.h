@@ -14,15 +14,19 @@
         .help = "HTTP address of the server, the value of gradfoldd --admin: HOST:PORT,\n" \
                 "[IPV6]:PORT or http://HOST:PORT/PATH; or a list like that of --server\n"  \
                 "[default: port 7434 of the hosts in GRADFOLD_SERVER, or of 127.0.0.1\n"   \
-                "with the key of GRADFOLDD_ADMIN_KEY]"                                     \
+                "with the key of GRADFOLDD_ADMIN_KEY; else the servers that\n"             \
+                "'gradfold worker' runs on this machine]"                                  \
     }
 
 struct http_client {
     CURL *curl;
     const char *address; /* the server's address as the user wrote it; borrowed */
     const char *key;     /* the admin key that begins each path, and is never shown; NULL: none */
-    bool has_token;
-    bool is_secure;      /* uses https, unless the address says http:// */
+    char token[TOKEN_TEXT_MAX]; /* "": none */
+    bool has_pin;               /* the token names the key of its servers */
+    bool is_member;             /* a list of members has named the server, not the user */
+    bool is_gone;   /* the member is no longer present or reached, so its server is not asked */
+    bool is_secure; /* uses https, unless the address says http:// */
     struct trust *trust; /* checks the server; NULL without a token and without https:// */
     /* The last failure. */
     char error[768]; /* "": the last request has succeeded */
@@ -31,16 +35,23 @@ struct http_client {
     bool explained; /* the error says what to do */
 };
 
-/* All servers of --admin. */
+/* All servers of --admin, and then those of their members. A server keeps its index. */
 struct http_clients {
     size_t n;
     struct http_client one[SERVERS_MAX];
     struct servers servers;
+    long timeout_ms;
 };
 
-/* Reads --admin and --timeout. Call http_clients_close() after every status. */
+/* Reads --admin and --timeout. Without any address, and without a server on the default port, uses
+ * the servers that `gradfold worker` runs on this machine. Call http_clients_close() after every status. */
 enum exit_status http_clients_open(struct http_clients *all, const struct command_line *line);
 void http_clients_close(struct http_clients *all);
+
+/* Adds the server of a member, or keeps it in use. It gets the token of the server `source`, which
+ * has listed the member. Does nothing unless that token has a pin. */
+void http_clients_add_member(struct http_clients *all, const struct http_client *source,
+                             const char *address);
 
 /* GETs a path, such as "/metrics". Returns a text that the caller frees, or NULL after a
  * failure. */
@@ -49,6 +60,6 @@ char *http_get(struct http_client *http, const char *path);
 /* Like http_get(), for JSON. */
 json_t *http_get_json(struct http_client *http, const char *path);
 
-/* Prints the failures of the last requests, and a hint. Returns the status of the most specific
+/* Prints the failures of the last requests, and a hint. Ignores the servers of members. Returns the status of the most specific
  * one, or STATUS_DONE if there is none. */
 enum exit_status http_print_errors(const struct http_clients *all);

@@ -39,7 +39,7 @@ enum exit_status import_command(const struct command_line *line)
     if (!checkpoint_file_read(&file, path, &reason))
         status = print_failure(STATUS_FILE, "cannot read '%s': %s", path, reason.message);
     if (status == STATUS_DONE)
-        status = command_connect(command_line_text(line, "server"), line, &client);
+        status = command_connect(line, &client);
     if (status == STATUS_DONE)
         status = print_call(gf_checkpoint_import(client, job, &file.checkpoint, &error), &error,
                             NULL, "import job", job);

@@ -9,8 +9,29 @@
 
 /* -- Connections. All functions print their errors. -- */
 
-enum exit_status command_connect(const char *address, const struct command_line *line,
-                                 gf_client **client)
+/* The token of the job's server on this machine also fits the servers of the other members. */
+static bool connect_with_own_token(const char *address, const struct command_line *line,
+                                   gf_options options, gf_client **client)
+{
+    struct running_servers running;
+    char token[TOKEN_TEXT_MAX];
+    running_servers_find(&running);
+    const struct running_server *server = running_server_at(&running, address);
+    if (server == NULL && line->n_operands > 0)
+        server = running_server_of_job(&running, line->operands[0]);
+    options.token = token;
+    if (server != NULL && own_token_read(server, token)) {
+        if (gf_connect(address, &options, client, NULL) == GF_OK)
+            return true;
+    }
+    if (!own_token_read(NULL, token))
+        return false;
+    return gf_connect(address, &options, client, NULL) == GF_OK;
+}
+
+/* address: one server or a list. */
+static enum exit_status connect_to(const char *address, const struct command_line *line,
+                                   gf_client **client)
 {
     const uint32_t timeout_ms = (uint32_t)command_line_number(line, "timeout");
     gf_options options = {
@@ -20,16 +41,34 @@ enum exit_status command_connect(const char *address, const struct command_line 
         .name = "gradfoldctl",
     };
     gf_error error;
-    char token[TOKEN_TEXT_MAX];
     gf_code code = gf_connect(address, &options, client, &error);
-    if (code == GF_UNAUTHENTICATED && own_token_read(token)) {
-        options.token = token;
-        if (gf_connect(address, &options, client, NULL) == GF_OK)
-            return STATUS_DONE;
-    }
+    if (code == GF_UNAUTHENTICATED && connect_with_own_token(address, line, options, client))
+        return STATUS_DONE;
     if (code == GF_INVALID_ARGUMENT)
         return print_failure(STATUS_USAGE, "%s", error.message);
     return print_call(code, &error, NULL, "connect to", address);
+}
+
+static bool has_default_server(const struct command_line *line)
+{
+    const struct command_option *option = line->options;
+    while (strcmp(option->name, "server") != 0)
+        option++;
+    return command_line_text(line, "server") == option->default_text;
+}
+
+enum exit_status command_connect(const struct command_line *line, gf_client **client)
+{
+    struct running_servers running;
+    const char *address = command_line_text(line, "server");
+    if (!has_default_server(line))
+        return connect_to(address, line, client);
+    running_servers_find(&running);
+    const struct running_server *server = running_server_of_job(&running, line->operands[0]);
+    /* The server of a different job can have the default port. */
+    if (server != NULL && (running_server_at(&running, address) != NULL || !port_is_open(address)))
+        address = server->listen[0];
+    return connect_to(address, line, client);
 }
 
 typedef enum exit_status server_task(const struct command_line *line, const char *address,
@@ -48,7 +87,7 @@ static enum exit_status ask_each_server(const struct command_line *line, server_
         return print_failure(STATUS_USAGE, "cannot use address '%.300s': %s", list, wrong);
     for (size_t i = 0; i < servers.n; i++) {
         gf_client *client = NULL;
-        enum exit_status one = command_connect(servers.text[i], line, &client);
+        enum exit_status one = connect_to(servers.text[i], line, &client);
         if (one == STATUS_DONE)
             one = task(line, servers.text[i], client, found);
         gf_close(client);
@@ -295,7 +334,7 @@ enum exit_status describe_command(const struct command_line *line)
 {
     gf_client *client = NULL;
     gf_job *job = NULL;
-    enum exit_status status = command_connect(command_line_text(line, "server"), line, &client);
+    enum exit_status status = command_connect(line, &client);
     if (status == STATUS_DONE)
         status = fetch_job(client, line->operands[0], &job);
     if (status == STATUS_DONE && command_line_on(line, "json")) {
@@ -338,7 +377,7 @@ enum exit_status close_command(const struct command_line *line)
     gf_job *job = NULL;
     gf_error error;
     gf_round_state state = GF_ROUND_OPEN;
-    enum exit_status status = command_connect(command_line_text(line, "server"), line, &client);
+    enum exit_status status = command_connect(line, &client);
     if (status == STATUS_DONE && command_line_text(line, "round") == NULL) {
         status = fetch_job(client, name, &job);
         round = status == STATUS_DONE ? gf_job_open_round(job) : 0;
@@ -416,7 +455,7 @@ static enum exit_status delete_job_and_files(const struct command_line *line, gf
 enum exit_status delete_command(const struct command_line *line)
 {
     gf_client *client = NULL;
-    enum exit_status status = command_connect(command_line_text(line, "server"), line, &client);
+    enum exit_status status = command_connect(line, &client);
     for (int i = 0; i < line->n_operands; i++) {
         const enum exit_status one = delete_job_and_files(line, client, line->operands[i]);
         if (status == STATUS_DONE)

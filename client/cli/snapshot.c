@@ -1,10 +1,12 @@
 #include "snapshot.h"
 
+#include <pthread.h>
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/utf8.h"
 #include "interrupt.h"
+#include "member_list.h"
 
 /* -- Metrics, in the text format of Prometheus -- */
 
@@ -96,14 +98,12 @@ void job_add(json_t *found, json_t *job, bool parts)
 }
 
 /* Appends the jobs or parts of a server to `entries`, and adds its tombstones to the set `deleted`.
- * Returns false if the server has not answered. */
-static bool find_jobs(json_t *entries, json_t *deleted, struct http_clients *http, size_t server,
+ * answer: of /v1/jobs. */
+static void find_jobs(json_t *entries, json_t *deleted, const json_t *answer, size_t server,
                       const struct snapshot_choice *choice)
 {
     size_t i;
     json_t *entry;
-    json_auto_t *answer =
-        http_get_json(&http->one[server], choice->parts ? "/v1/jobs?parts=1" : "/v1/jobs");
     json_array_foreach(json_object_get(answer, "jobs"), i, entry)
     {
         if (json_object_set_new(entry, "server", json_integer((json_int_t)server)) != 0)
@@ -116,7 +116,6 @@ static bool find_jobs(json_t *entries, json_t *deleted, struct http_clients *htt
         if (json_is_string(entry))
             json_object_set_new(deleted, json_string_value(entry), json_null());
     }
-    return answer != NULL;
 }
 
 /* part NULL: the main part. Returns NULL if this or an earlier request to the server has failed. */
@@ -146,9 +145,90 @@ static void read_job(struct snapshot *snapshot, struct http_clients *http, const
         server->error[0] = '\0';
 }
 
+/* -- All servers -- */
+
+/* The first two requests to a server. */
+struct survey {
+    struct http_client *http; /* NULL: the server was not asked */
+    const char *jobs_path;
+    json_t *server; /* of read_server() */
+    json_t *jobs;   /* the answer of jobs_path; NULL: one of the requests has failed */
+    pthread_t thread;
+    bool has_thread;
+};
+
+static void *survey_run(void *context)
+{
+    struct survey *survey = context;
+    survey->server = read_server(survey->http);
+    if (survey->server != NULL)
+        survey->jobs = http_get_json(survey->http, survey->jobs_path);
+    return NULL;
+}
+
+/* Asks the servers that were not asked yet. Each member gets a thread, so that all members that have
+ * vanished cost only one timeout. */
+static void survey_servers(struct survey surveys[static SERVERS_MAX], struct http_clients *http,
+                           bool asks_members, bool parts)
+{
+    for (size_t i = 0; i < http->n; i++) {
+        struct survey *survey = &surveys[i];
+        if (survey->http != NULL || http->one[i].is_gone || http->one[i].is_member != asks_members)
+            continue;
+        survey->http = &http->one[i];
+        survey->jobs_path = parts ? "/v1/jobs?parts=1" : "/v1/jobs";
+        if (asks_members)
+            survey->has_thread = pthread_create(&survey->thread, NULL, survey_run, survey) == 0;
+        if (!survey->has_thread)
+            survey_run(survey);
+    }
+    for (size_t i = 0; i < http->n; i++) {
+        if (surveys[i].has_thread)
+            pthread_join(surveys[i].thread, NULL);
+        surveys[i].has_thread = false;
+    }
+}
+
+static json_t *follow_surveys(const struct survey surveys[static SERVERS_MAX],
+                              struct http_clients *http)
+{
+    json_t *answers[SERVERS_MAX];
+    for (size_t i = 0; i < SERVERS_MAX; i++)
+        answers[i] = surveys[i].jobs;
+    return member_list_follow(http, answers);
+}
+
+/* Asks the user's servers, and then those of their members. Returns the list of the members. */
+static json_t *survey_all(struct survey surveys[static SERVERS_MAX], struct http_clients *http,
+                          bool parts)
+{
+    survey_servers(surveys, http, false, parts);
+    json_t *members = follow_surveys(surveys, http);
+    survey_servers(surveys, http, true, parts);
+    if (json_array_size(members) == 0) { /* members of an earlier snapshot may have a list */
+        json_decref(members);
+        members = follow_surveys(surveys, http);
+    }
+    member_list_note_errors(members, http);
+    return members;
+}
+
+/* Returns the entry for snapshot.servers. */
+static json_t *survey_json(const struct survey *survey)
+{
+    const struct http_client *http = survey->http;
+    json_t *server = survey->jobs != NULL
+                         ? json_incref(survey->server)
+                         : json_pack("{s:s, s:s}", "address", http->address, "error", http->error);
+    if (http->is_member)
+        json_object_set_new(server, "is_member", json_true());
+    return server;
+}
+
 bool snapshot_take(struct snapshot *snapshot, struct http_clients *http,
                    const struct snapshot_choice *choice)
 {
+    struct survey surveys[SERVERS_MAX] = {{.http = NULL}};
     bool answered = false;
     const char *key;
     json_t *entry;
@@ -159,16 +239,15 @@ bool snapshot_take(struct snapshot *snapshot, struct http_clients *http,
                                   .parts = choice->parts,
                                   .servers = json_array(),
                                   .jobs = json_array()};
+    snapshot->members = survey_all(surveys, http, choice->parts);
     for (size_t i = 0; i < http->n; i++) {
-        json_t *server = read_server(&http->one[i]);
-        const bool done = server != NULL && find_jobs(entries, deleted, http, i, choice);
-        if (!done) {
-            json_decref(server);
-            server = json_pack("{s:s, s:s}", "address", http->one[i].address, "error",
-                               http->one[i].error);
-        }
-        json_array_append_new(snapshot->servers, server);
-        answered = answered || done;
+        if (surveys[i].http == NULL)
+            continue;
+        find_jobs(entries, deleted, surveys[i].jobs, i, choice);
+        json_array_append_new(snapshot->servers, survey_json(&surveys[i]));
+        answered = answered || surveys[i].jobs != NULL;
+        json_decref(surveys[i].server);
+        json_decref(surveys[i].jobs);
     }
     for (size_t i = 0; (entry = json_array_get(entries, i)) != NULL; i++)
         if (json_object_get(deleted, member_text(entry, "run")) ==
@@ -183,7 +262,8 @@ bool snapshot_take(struct snapshot *snapshot, struct http_clients *http,
     if (choice->job == NULL || snapshot->all_jobs > 0)
         return answered;
     for (size_t i = 0; i < http->n; i++) /* no server has listed the job: each says why */
-        json_decref(ask_for_job(&http->one[i], choice->job, NULL));
+        if (!http->one[i].is_member)
+            json_decref(ask_for_job(&http->one[i], choice->job, NULL));
     return false;
 }
 
@@ -191,6 +271,7 @@ void snapshot_free(struct snapshot *snapshot)
 {
     json_decref(snapshot->servers);
     json_decref(snapshot->jobs);
+    json_decref(snapshot->members);
     *snapshot = (struct snapshot){.servers = NULL};
 }
 
@@ -223,16 +304,27 @@ static json_t *job_rates(const struct snapshot *before, const struct snapshot *n
     return rates;
 }
 
+/* Returns NULL if the snapshot has no server with this address. */
+static const json_t *snapshot_server(const struct snapshot *snapshot, const char *address)
+{
+    for (size_t i = 0; i < json_array_size(snapshot->servers); i++) {
+        const json_t *server = json_array_get(snapshot->servers, i);
+        if (strcmp(member_text(server, "address"), address) == 0)
+            return server;
+    }
+    return NULL;
+}
+
 static double metric_rate(const struct snapshot *before, const struct snapshot *now,
                           const char *name, double s)
 {
     double sum = 0;
     for (size_t i = 0; i < json_array_size(now->servers); i++) {
-        const json_t *old = json_array_get(before->servers, i);
         const json_t *new = json_array_get(now->servers, i);
+        const json_t *old = snapshot_server(before, member_text(new, "address"));
         double change = server_metric(new, name) - server_metric(old, name);
         /* Counters begin at 0 after a restart. A server that did not answer has none. */
-        if (change > 0 && json_object_get(old, "error") == NULL)
+        if (change > 0 && old != NULL && json_object_get(old, "error") == NULL)
             sum += change;
     }
     return sum / s;

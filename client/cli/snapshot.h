@@ -8,9 +8,10 @@ struct snapshot {
     bool parts;      /* `jobs` lists all parts, not only the main ones */
     size_t all_jobs; /* jobs that the servers have; `jobs` lists at most jobs_max */
     /* A list of {"address", "version", "kernels", "metrics": {…}, "replies": {…}}, or of
-     * {"address", "error"} for servers that have not answered. */
+     * {"address", "error"} for servers that have not answered. Those of members have "is_member". */
     json_t *servers;
-    json_t *jobs; /* a list of the answers of /v1/jobs/NAME?nodes=0 */
+    json_t *jobs;    /* a list of the answers of /v1/jobs/NAME?nodes=0 */
+    json_t *members; /* a list as in /v1/jobs; empty if no member runs any of the servers */
 };
 
 struct snapshot_choice {

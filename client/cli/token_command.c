@@ -174,14 +174,16 @@ static enum exit_status read_token(const struct command_line *line,
     return status == STATUS_DONE ? read_file(path_in(folder, ROOT_TOKEN_FILE), text) : status;
 }
 
-bool own_token_read(char text[static TOKEN_TEXT_MAX])
+bool own_token_read(const struct running_server *server, char text[static TOKEN_TEXT_MAX])
 {
     const char *given = getenv("GRADFOLDD_IDENTITY");
     char folder[IDENTITY_PATH_MAX];
     struct token token;
     if (token_of_environment(text, NULL) != CODE_OK || text[0] != '\0')
         return false;
-    if (given != NULL && given[0] != '\0')
+    if (server != NULL)
+        snprintf(folder, sizeof folder, "%.1000s/identity", server->folder);
+    else if (given != NULL && given[0] != '\0')
         snprintf(folder, sizeof folder, "%s", given);
     else if (!identity_default(folder))
         return false;

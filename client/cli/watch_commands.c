@@ -10,6 +10,7 @@
 
 #include "elastic_status.h"
 #include "interrupt.h"
+#include "member_list.h"
 #include "snapshot.h"
 
 enum {
@@ -46,13 +47,15 @@ static void print_server(FILE *out, const json_t *server)
                 member_text(server, "kernels"), server_metric(server, "connections"));
 }
 
-/* A line for each server, and their sums. */
+/* A line for each of the user's servers, and the sums of all servers. */
 static void print_servers(FILE *out, const struct snapshot *s)
 {
     uint64_t refused = 0;
     for (size_t i = 0; i < json_array_size(s->servers); i++) {
-        print_server(out, json_array_get(s->servers, i));
-        refused += refused_requests(json_array_get(s->servers, i));
+        const json_t *server = json_array_get(s->servers, i);
+        if (json_object_get(server, "is_member") == NULL)
+            print_server(out, server);
+        refused += refused_requests(server);
     }
     fprintf(out,
             "pushes: %.0f accepted, %.0f duplicate, %.0f discarded, %.0f waiting; pulls: %.0f "
@@ -228,19 +231,21 @@ const struct command_option status_options[] = {
     OPTION_HELP,
 };
 
-/* With one server, its members are in "server", otherwise in a list. */
+/* One server is in "server", and several are in the list "servers". */
 static json_t *snapshot_json(const struct snapshot *snapshot)
 {
     const bool one = json_array_size(snapshot->servers) == 1;
-    return json_pack("{s:O, s:O}", one ? "server" : "servers",
+    json_t *members = json_array_size(snapshot->members) > 0 ? snapshot->members : NULL;
+    return json_pack("{s:O, s:O, s:O*}", one ? "server" : "servers",
                      one ? json_array_get(snapshot->servers, 0) : snapshot->servers, "jobs",
-                     snapshot->jobs);
+                     snapshot->jobs, "members", members);
 }
 
 static void print_snapshot(const struct snapshot *snapshot, bool is_one_job)
 {
     const json_t *job = json_array_get(snapshot->jobs, 0);
     print_servers(stdout, snapshot);
+    member_list_print(stdout, snapshot->members);
     print_jobs(stdout, snapshot, NULL);
     for (size_t i = 0; i < json_array_size(snapshot->jobs); i++)
         print_elastic_step(stdout, json_array_get(snapshot->jobs, i));
@@ -385,6 +390,8 @@ static enum exit_status top_print(const struct top *top, json_t *rates)
                 member_number(rates, "pushed_gb_per_s"), member_number(rates, "sent_gb_per_s"),
                 member_number(rates, "pushes_per_s"), member_number(rates, "rounds_per_s"));
     print_jobs(out, &top->last, rates);
+    member_list_print(out,
+                      top->last.members); /* last, because a screen shows only the first lines */
     fclose(out);
     if (top->screen)
         screen_draw(text);
@@ -397,7 +404,9 @@ static enum exit_status top_print(const struct top *top, json_t *rates)
 /* On a terminal, a failure is shown and the server is asked again: it may be restarting. */
 static enum exit_status top_update(struct top *top)
 {
-    const size_t other_lines = 8 + top->http.n;
+    size_t other_lines = 8;
+    for (size_t i = 0; i < top->http.n; i++)
+        other_lines += !top->http.one[i].is_member;
     const size_t rows = screen_size().ws_row;
     struct snapshot now;
     json_auto_t *rates = NULL;

@@ -9,6 +9,7 @@
 
 const POLL_MS = 1000;
 const ROUNDS_MAX = 2000; // that the dashboard remembers
+const ABSENT_MAX = 3;    // members that are shown although they are gone
 const EVENTS_MAX = 50;   // on the dashboard
 const SCALARS_MAX = 20;  // each has a chart
 const WEIGHT = "weight"; // the scalar that tells a worker's weight in means
@@ -27,10 +28,12 @@ async function get(path) {
 }
 
 let problems = []; // of servers that do not answer, while others do
+let members = [];  // the machines that run a server for the job
 
 async function getJobs() {
   const answer = await get("v1/jobs");
   problems = answer.errors ?? [];
+  members = answer.members ?? [];
   return answer.jobs;
 }
 
@@ -645,6 +648,38 @@ class JobsView {
   close() {}
 }
 
+/* -- Members -- */
+
+/* print_member() of gradfoldctl has the same words. */
+function memberText(member) {
+  if (!member.present)
+    return `left or lost ${timeText(member.silent_ms / 1000)} ago`;
+  const stage = member.stage === "waiting" ? "waiting for members" : member.stage;
+  if (member.this_machine)
+    return `${stage} (this machine)`;
+  if (!member.reached)
+    return `${stage}, only as a worker: its server cannot be reached from here`;
+  return member.error ? `${stage}, but its server has not answered` : stage;
+}
+
+function drawMembers() {
+  const section = document.getElementById("members");
+  const body = section.querySelector("tbody");
+  const absent = members.filter((member) => !member.present)
+    .sort((a, b) => a.silent_ms - b.silent_ms);
+  const rows = [...members.filter((member) => member.present), ...absent.slice(0, ABSENT_MAX)];
+  section.hidden = rows.length === 0;
+  while (body.rows.length > rows.length)
+    body.lastChild.remove();
+  while (body.rows.length < rows.length)
+    body.append(element("tr", {}, element("th", {scope: "row"}), element("td")));
+  rows.forEach((member, i) => {
+    body.rows[i].className = member.present ? "" : "quiet";
+    setText(body.rows[i].cells[0], member.address);
+    setText(body.rows[i].cells[1], memberText(member));
+  });
+}
+
 /* -- The dashboard -- */
 
 let view = null;
@@ -656,6 +691,7 @@ async function update() {
     const name = decodeURIComponent(location.hash.slice(1));
     const jobs = await getJobs();
     const job = jobs.find((found) => found.name === name);
+    drawMembers();
     if (name !== shown) {
       view?.close();
       view = name === "" ? new JobsView() : new JobView(name);

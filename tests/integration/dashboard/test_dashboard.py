@@ -15,6 +15,7 @@ import pytest
 import wire
 from browser import Browser
 from harness import BUILD
+from raw_member import announce, member
 from raw_training import RawTraining
 from server import SCALE, Server, binary, wait_until
 from workers import WORLD_SIZE, Workers
@@ -135,6 +136,16 @@ class Dashboard(unittest.TestCase):
         print(f"result: dashboard, {name}: {value}", flush=True)
 
     # -- What people see --------------------------------------------------------------------------
+
+    def test_the_server_of_a_member_shows_all_members(self):
+        with Server() as server:
+            command = server.connect()
+            self.addCleanup(command.close)
+            announce(command, member(1, "a:7433"), [member(2, MARKUP, None, False, 30)])
+            self.browser.open("http://{}:{}/".format(*server.admin))
+            self.until_text("working (this machine)", "#members")
+            self.assertRegex(self.browser.text("#members"), rf"{MARKUP}\s+left or lost 30 s ago")
+            self.leave()
 
     def test_an_elastic_job_has_progress_live_workers_and_problems_but_no_lanes(self):
         training = RawTraining(self.server, "elastic")
