@@ -91,14 +91,20 @@ void diagnose_missing_file(gf_loop *loop, const struct packed_state *own)
 void diagnose_lag(gf_loop *loop)
 {
     const uint64_t now_ms = clock_now_ms(), done = loop->work.steps_done;
+    loop->work.outrun_ms = 0;
     if (done <= loop->job.position.step) {
         loop->behind_since_ms = 0;
-    } else if (loop->behind_since_ms == 0) {
+        return;
+    }
+    if (loop->behind_since_ms == 0) {
         loop->behind_since_ms = now_ms;
         loop->behind_since_step = done;
-    } else if (done > loop->behind_since_step + BEHIND_STEPS &&
-               now_ms > loop->behind_since_ms + BEHIND_MS &&
-               loop_log_once(&loop->job, TOPIC_BEHIND)) {
+    }
+    if (done <= loop->behind_since_step + BEHIND_STEPS ||
+        now_ms <= loop->behind_since_ms + BEHIND_MS)
+        return;
+    loop->work.outrun_ms = (now_ms - loop->behind_since_ms) / (done - loop->behind_since_step) + 1;
+    if (loop_log_once(&loop->job, TOPIC_BEHIND)) {
         loop_log(
             &loop->job, true,
             "this worker cannot catch up: it is at step %" PRIu64 " of %" PRIu64

@@ -16,7 +16,7 @@ void diagnose_last_state(gf_loop *loop, const struct packed_state *own);
 /* Warns if the state of a checkpoint has new NaNs, so that the folder gets no file of it. */
 void diagnose_missing_file(gf_loop *loop, const struct packed_state *own);
 
-/* Warns if the worker replays more slowly than the job advances. */
+/* Warns if the worker replays more slowly than the job advances, and sets step.outrun_ms. */
 void diagnose_lag(gf_loop *loop);
 
 /* Tells why the coordinator makes the worker wait for a state. */

@@ -8,7 +8,8 @@ enum {
     TIMES_MIN = 2, /* the first exchange with a server also makes its connections */
     /* A trial of a slow server costs two exchanges, which must be a small part of all time. */
     VALID_MS_MIN = 10 * 60 * 1000,
-    VALID_EXCHANGES = 100
+    VALID_EXCHANGES = 100,
+    SCALE_MAX = 4 /* the time of a tiny share is latency, which does not grow with the bytes */
 };
 
 /* An address of this host can be a tunnel. The server of a member has no tunnel to its own machine. */
@@ -36,9 +37,24 @@ static void add_path_time(struct path_times *times, uint64_t ms, uint64_t scaled
     times->valid_until_ms = now_ms + MAX(VALID_EXCHANGES * ms, VALID_MS_MIN);
 }
 
+/* How often the gradient is larger than the share of this shard server. */
+static double scale_of_share(const struct placement *placement, const struct layout *layout,
+                             size_t shard)
+{
+    uint64_t bytes = 1, all_bytes = 1;
+    for (uint32_t chunk = 0; chunk < layout->n_chunks; chunk++) {
+        const bool is_own = shard_of_chunk(placement->n_shards, layout, chunk) == shard;
+        for (uint32_t i = layout->chunk_begins[chunk]; i < layout->chunk_begins[chunk + 1]; i++) {
+            bytes += is_own ? layout->slices[i].bytes : 0;
+            all_bytes += layout->slices[i].bytes;
+        }
+    }
+    return MIN((double)all_bytes / (double)bytes, (double)(SCALE_MAX * placement->n_shards));
+}
+
 /* Without a push, the means may have come long before the wait, and each server would seem fast. */
-void path_times_note_exchange(struct loop_job *job, const uint64_t waited_ms[static SERVERS_MAX],
-                              uint32_t n_workers)
+void path_times_note_exchange(struct loop_job *job, const struct layout *layout,
+                              const uint64_t waited_ms[static SERVERS_MAX], uint32_t n_workers)
 {
     struct placement *placement = job->placement;
     uint64_t longest_ms = 0;
@@ -51,11 +67,27 @@ void path_times_note_exchange(struct loop_job *job, const uint64_t waited_ms[sta
         if (is_local(job, server))
             continue;
         longest_ms = MAX(longest_ms, ms);
+        const double whole_us = 1000 * (double)ms * scale_of_share(placement, layout, i);
         add_path_time(placement_is_spread(placement) ? &server->spread_times : &server->alone_times,
-                      ms, ms * 1000 * placement->n_shards / MAX(n_workers, 1));
+                      ms, (uint64_t)whole_us / MAX(n_workers, 1));
     }
     if (longest_ms > 0)
         recent_times_add(&placement->exchange_times, longest_ms * 1000);
+}
+
+/* A worker beside a slow coordinator can outrun all others, which then never push. Their replays
+ * earn their servers a trial. The job's pace on one server is the time that the trial must beat. */
+void path_times_note_replay(struct loop_job *job, const uint64_t waited_ms[static SERVERS_MAX],
+                            uint32_t n_workers, uint64_t step_ms)
+{
+    struct placement *placement = job->placement;
+    uint64_t longest_ms = 1;
+    for (size_t i = 0; i < placement->n_shards; i++)
+        longest_ms = MAX(longest_ms, waited_ms[i]);
+    recent_times_add(&placement->exchange_times, longest_ms * 1000);
+    if (!placement_is_spread(placement))
+        add_path_time(&placement->shards[COORDINATOR].server->alone_times, longest_ms,
+                      step_ms * 1000 / MAX(n_workers, 1));
 }
 
 /* 0: too little is measured. */

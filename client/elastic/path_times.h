@@ -17,8 +17,12 @@ struct path_message {
 void path_times_note_push(struct loop_job *job, const uint64_t ms[static SERVERS_MAX]);
 
 /* waited_ms: for the means of each shard server. n_workers: of the job */
-void path_times_note_exchange(struct loop_job *job, const uint64_t waited_ms[static SERVERS_MAX],
-                              uint32_t n_workers);
+void path_times_note_exchange(struct loop_job *job, const struct layout *layout,
+                              const uint64_t waited_ms[static SERVERS_MAX], uint32_t n_workers);
+
+/* For the replay of a worker that cannot catch up. step_ms: how long a step of the job takes */
+void path_times_note_replay(struct loop_job *job, const uint64_t waited_ms[static SERVERS_MAX],
+                            uint32_t n_workers, uint64_t step_ms);
 
 void path_times_report(const struct loop_job *job, struct path_message *memory,
                        Gradfold__V1__Claim *claim);

@@ -430,7 +430,10 @@ static bool receive_means(struct loop_job *job, struct step *step)
         return false;
     if (!means_wait(job, &step->means, waited_ms))
         return false;
-    path_times_note_exchange(job, waited_ms, step->n_workers);
+    if (step->outrun_ms != 0)
+        path_times_note_replay(job, waited_ms, step->n_workers, step->outrun_ms);
+    else
+        path_times_note_exchange(job, &step->layout, waited_ms, step->n_workers);
     return true;
 }
 

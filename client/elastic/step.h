@@ -74,6 +74,7 @@ struct step {
     uint32_t n_workers;            /* at the last answer */
     bool is_reporter;              /* at the last answer */
     uint32_t successor;            /* of the last answer, if that was ORDER_MOVE */
+    uint64_t outrun_ms; /* the time of the job's steps if the worker cannot catch up; else 0 */
     struct recent_times microbatch_times;
     struct recent_times pause_times; /* from ORDER_DONE to the next claim for work */
     uint64_t done_us;                /* when ORDER_DONE came; 0: the pause is measured */

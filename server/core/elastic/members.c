@@ -142,7 +142,8 @@ bool members_need_server(const struct core *core, uint64_t now_ms)
         if (is_used_by_worker(elastic, now_ms))
             return true;
         const struct checkpoint *checkpoint = &elastic->checkpoints.current;
-        const bool goes_on_elsewhere = presence_step_elsewhere(elastic, now_ms) > checkpoint->step;
+        const bool goes_on_elsewhere =
+            presence_step_elsewhere(elastic, now_ms) >= most(checkpoint->step, 1);
         if (checkpoint->blobs != NULL && !goes_on_elsewhere && has_machine_that_stays(core, now_ms))
             return true;
     }

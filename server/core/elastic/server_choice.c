@@ -24,6 +24,7 @@ struct candidate {
     bool is_proven;     /* a trial would not slow the job */
     uint64_t spread_us; /* see the message ServerPath; 0: unknown */
     uint64_t alone_us;
+    bool is_measured; /* spread_us is not a guess */
 };
 
 struct candidates {
@@ -85,8 +86,6 @@ static uint64_t shortest_exchange_ms(const struct elastic_job *elastic, uint64_t
 static bool shows_good_link(const struct worker *worker, uint64_t shortest_ms)
 {
     const struct server_path *to_coordinator = worker_path_to(worker, COORDINATOR_ID);
-    if (worker->position.step + 1 < elastic_job_steps_done(worker->elastic))
-        return false;
     if (to_coordinator != NULL && to_coordinator->is_local)
         return true;
     return worker->exchange_ms != 0 &&
@@ -110,6 +109,7 @@ static struct candidate describe_server(const struct core *core, const struct el
         server.spread_us = shorter_time(server.spread_us, path->spread_us);
         server.alone_us = shorter_time(server.alone_us, path->alone_us);
     }
+    server.is_measured = server.spread_us != 0;
     return server;
 }
 
@@ -160,7 +160,7 @@ static void drop_unproven(const struct core *core, const struct elastic_job *ela
         const struct candidate *server = &candidates->all[i];
         const bool serves = server->id == COORDINATOR_ID ||
                             server_is_listed(placement->servers, placement->n_servers, server->id);
-        const bool is_known = server->is_proven || server->spread_us != 0;
+        const bool is_known = server->is_proven || server->is_measured;
         may_serve[i] = serves || server->stage == STAGE_NONE || (is_known && !is_pair);
     }
     keep_passing(candidates, may_serve);
@@ -190,6 +190,8 @@ static void sort_by_speed(struct candidates *candidates)
 static uint64_t exchange_us(const struct elastic_job *elastic, const struct candidates *sorted,
                             size_t n, uint32_t chunks)
 {
+    if (n == 1 && sorted->all[0].alone_us != 0)
+        return sorted->all[0].alone_us * elastic->n_workers;
     return sorted->all[n - 1].spread_us * elastic->n_workers / least(n, most(chunks, 1));
 }
 
@@ -219,6 +221,8 @@ static void keep_one_if_faster(const struct elastic_job *elastic, struct candida
     const uint64_t alone_us = best->alone_us * elastic->n_workers;
     const uint64_t margin_us = alone_us * (ALONE_PERCENT - 100) / 100 + NOISE_US;
     const bool is_alone = best->id == COORDINATOR_ID && elastic->placement.n_servers == 0;
+    if (!is_alone && !best->is_measured) /* the other machines have not shown what they can do */
+        return;
     if (alone_us + (is_alone ? margin_us / 2 : margin_us) >= spread_us)
         return;
     sorted->all[0] = *best;

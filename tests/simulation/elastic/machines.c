@@ -33,7 +33,7 @@ static struct machine {
     unsigned port;
     char address[ADDRESS_BYTES];
     char line[(HOSTS_MAX + 1) * ADDRESS_BYTES]; /* the pasted addresses, each after a comma */
-    struct process *command; /* NULL: none has run */
+    struct process *command;                    /* NULL: none has run */
     bool has_started_worker;
     bool is_leaving;
 
@@ -44,6 +44,7 @@ static struct machine {
 } machines[HOSTS_MAX];
 
 static unsigned n_ports, behind_nat, with_slow_link;
+static bool has_stragglers; /* these may miss the last mean of a placement */
 
 #define machine_each(name) \
     for (struct machine *name = machines; name < machines + world.n_hosts; name++)
@@ -254,7 +255,8 @@ static void await_step_of_all(uint64_t step)
     machine_each (machine) {
         if (machine->number == with_slow_link || !runs_command(machine))
             continue;
-        while (worker_of(machine) == NULL || (runs_worker(machine) && worker_of(machine)->step < step)) {
+        while (worker_of(machine) == NULL ||
+               (runs_worker(machine) && worker_of(machine)->step < step)) {
             if (worker_of(machine) == NULL && furthest_step() == world.steps)
                 break;
             if (virtual_now() > end)
@@ -313,7 +315,7 @@ static void preempt_machine(struct machine *machine)
 {
     await_step_of_all(furthest_step() + 2);
     const unsigned n_lost_means = world.n_lost_means;
-    const bool is_calm = all_keep_up();
+    const bool is_calm = all_keep_up() && !has_stragglers;
     send_sigterm(machine);
     await_end_of(machine, with_slow_link == NOBODY ? 40 * SECOND : PATIENCE);
     if (is_calm && world.n_lost_means > n_lost_means)
@@ -371,18 +373,21 @@ static void plan_machines(void)
     world.n_trainers = world.n_hosts = 2 + (unsigned)any_below(HOSTS_MAX - 1);
     world.microbatches = 2 * world.n_hosts + (uint32_t)any_below(4);
     world.steps = STEPS_MAX;
+    world.elements = 30000 + any_below(4000); /* enough chunks for all servers */
     world.stops_at_zeros = false;
     world.evaluation_time = 0;
     behind_nat = any_below(3) == 0 ? 1 + (unsigned)any_below(world.n_hosts - 1) : NOBODY;
     with_slow_link = any_below(4) == 0 ? (unsigned)any_below(world.n_hosts) : NOBODY;
+    has_stragglers = any_below(2) == 0;
     memset(world.listeners, 0, sizeof world.listeners);
-    for (unsigned i = 0; i < world.n_hosts; i++) {
+    for (unsigned i = 0; i < world.n_hosts; i++)
         machines[i].number = world.hosts[i].number = i;
+    for (unsigned i = 0; i < world.n_hosts; i++) {
         if (world.hosts[i].rig != NULL)
             host_kill(&world.hosts[i]);
         host_replace_disk(&world.hosts[i], NULL);
         give_new_address(&machines[i]);
-        world.microbatch_time[i] = SECOND + any_below(SECOND);
+        world.microbatch_time[i] = SECOND + (has_stragglers ? any_below(SECOND) : 0);
         world.bytes_per_second[i] = i == with_slow_link ? 40000 : 2000000;
         world.hosts[i].bytes_per_second = world.bytes_per_second[i];
         for (unsigned k = 0; k < world.n_hosts; k++)
@@ -427,7 +432,8 @@ static void check_end(void)
 {
     await_step_of_all(UINT64_MAX);
     machine_each (machine) {
-        for (const uint64_t end = virtual_now() + PATIENCE; runs_worker(machine); task_sleep(SECOND))
+        for (const uint64_t end = virtual_now() + PATIENCE; runs_worker(machine);
+             task_sleep(SECOND))
             if (virtual_now() > end)
                 broken("no progress: machine %u gets no result", machine->number);
         if (has_result(machine) && worker_of(machine)->run != world.kept_run)
