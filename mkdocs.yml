@@ -49,6 +49,7 @@ nav:
       - elastic.md
       - recipes.md
       - trainer.md
+      - machines.md
       - torch-distributed.md
   - Operate:
       - deploy.md
@@ -66,4 +67,5 @@ nav:
       - design/server.md
       - design/exact-summation.md
       - design/elastic.md
+      - design/members.md
       - design/clients.md

@@ -246,7 +246,7 @@ static void log_task_result(gf_loop *loop, const struct write_result *result)
     if (result->n_made_room > 0 && loop_log_once(job, TOPIC_FULL_FOLDER))
         loop_log(job, true,
                  "the checkpoint folder '%s' is full. Whenever that happens, all files but the "
-                 "newest are deleted. Give the folder room for seven files",
+                 "newest are deleted. Give the folder room for nine files",
                  path);
     if (result->deletion_failure != 0 && loop_log_once(job, TOPIC_DELETION))
         loop_log(job, true,

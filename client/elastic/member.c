@@ -10,7 +10,8 @@
  * What can go wrong:
  *   2  a member has a different run than this disk   the member fails, and has announced nothing
  *   3  an address of the line has a different key    the same
- *   3  nobody answers                                the member waits without a limit */
+ *   3  nobody answers                                the member waits without a limit
+ *   4  the first machine ends before the job begins  the member fails */
 #include "gradfold/member.h"
 
 #include <inttypes.h>
@@ -77,7 +78,9 @@ static bool has_tried_all(const gf_member *member, uint32_t ms)
 
 static bool was_in_last_step(gf_member *member, uint64_t id)
 {
-    entry_each(entry, member) if (entry->info.id == id && entry->info.was_in_last_step) return true;
+    entry_each (entry, member)
+        if (entry->info.id == id && entry->info.was_in_last_step)
+            return true;
     return false;
 }
 
@@ -98,7 +101,9 @@ static bool has_met_member(gf_member *member)
 {
     if (own_server(member)->report.stage >= GF_STAGE_JOINED) /* a second command of this machine */
         return true;
-    entry_each(entry, member) if (vouches(member, entry)) return true;
+    entry_each (entry, member)
+        if (vouches(member, entry))
+            return true;
     return false;
 }
 
@@ -112,7 +117,9 @@ static bool has_newest_state(gf_member *member)
 {
     if (!comes_back(member))
         return !has_line(member);
-    entry_each(entry, member) if (entry->info.was_in_last_step) return false;
+    entry_each (entry, member)
+        if (entry->info.was_in_last_step)
+            return false;
     return true;
 }
 
@@ -188,9 +195,26 @@ static bool decide_on_joining(gf_member *member)
 
 static bool knows_run(gf_member *member)
 {
-    entry_each(entry, member) if (entry->info.stage != GF_STAGE_ABSENT &&
-                                  live_run_of(member, entry) != 0) return true;
+    entry_each (entry, member)
+        if (entry->info.stage != GF_STAGE_ABSENT && live_run_of(member, entry) != 0)
+            return true;
     return member->roster.own.run != 0;
+}
+
+/* The workers would wait for ever, as after a crash of the first machine's script. */
+static bool check_job_can_begin(gf_member *member)
+{
+    bool has_one_left = false;
+    if (member->roster.own.info.stage != GF_STAGE_JOINED || knows_run(member))
+        return true;
+    entry_each (entry, member) {
+        if (entry->info.stage == GF_STAGE_FIRST)
+            return true;
+        has_one_left |= entry->info.stage == GF_STAGE_LEFT;
+    }
+    if (!has_one_left)
+        return true;
+    return loop_fail(&member->job, GF_UNAVAILABLE, "its first machine has ended before it began");
 }
 
 /* A member that has never joined has nothing to hand over, so it waits until it ends. */
@@ -237,8 +261,7 @@ static void note_last_step(gf_member *member)
     if (member->steps == 0)
         return;
     member->args.has_seen_step = true;
-    entry_each(entry, member)
-    {
+    entry_each (entry, member) {
         const bool takes_part =
             entry->info.stage != GF_STAGE_ABSENT && entry->info.stage != GF_STAGE_WAITING;
         if (takes_part || steps_before == 0)
@@ -312,7 +335,7 @@ static bool take_member_turn(gf_member *member, gf_stage departure)
     announce_stage(member, stage_of(member, departure));
     if (member->has_joined)
         note_last_step(member);
-    return true;
+    return check_job_can_begin(member);
 }
 
 gf_code gf_member_poll(gf_member *member, gf_stage departure, gf_member_status *status,

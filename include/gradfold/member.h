@@ -74,8 +74,9 @@ GF_API gf_code gf_member_open(const gf_member_args *args, gf_member **member, gf
 
 /* Exchanges news with the servers for a fraction of a second. Call it again at once.
  * departure: GF_STAGE_LEAVING, GF_STAGE_LEFT, or GF_STAGE_ABSENT while the machine stays.
- * GF_CONFLICT: the job was replaced by a different training. GF_NOT_FOUND: `continues_alone` is set,
- * but there is no state. After an error, only gf_member_close() is allowed. */
+ * GF_CONFLICT: the members have a different training than this machine. GF_UNAUTHENTICATED: a server
+ * of the line has a different key. GF_NOT_FOUND: `continues_alone` is set, but there is no state.
+ * GF_UNAVAILABLE: the first machine has ended before the job began. After an error, only gf_member_close() is allowed. */
 GF_API gf_code gf_member_poll(gf_member *member, gf_stage departure, gf_member_status *status,
                               gf_error *error);
 

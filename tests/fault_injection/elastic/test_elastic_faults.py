@@ -52,7 +52,7 @@ SERIES = {
 }
 ROUTINE = re.compile(
     "waiting for|has lost job|had lost job|cannot catch up|a server is excluded"
-    "|It resumes from step|gets no copy|slows each step|without a checkpoint"
+    "|It resumes from step|gets no copy|without a checkpoint"
 )
 # After lost disks, these lines tell that only a user can help.
 NEEDS_USER = re.compile("waiting for the state|has a different training|two trainings have")

@@ -27,7 +27,11 @@ def options_of_help(command):
 
 @pytest.mark.parametrize(
     "program, section, commands",
-    [("gradfold", "1", ["worker"]), ("gradfoldctl", "1", COMMANDS), ("gradfoldd", "8", [])],
+    [
+        ("gradfold", "1", ["worker", "line", "token"]),
+        ("gradfoldctl", "1", COMMANDS),
+        ("gradfoldd", "8", []),
+    ],
 )
 def test_a_manual_page_has_the_whole_help(program, section, commands, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")

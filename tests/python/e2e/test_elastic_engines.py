@@ -43,10 +43,10 @@ with open(f"{folder}/hashes", "a") as file:
 NODES = """
 export CUDA_VISIBLE_DEVICES=
 export TEST_FOLDER=$PWD
-train="gradfold worker --job chat python train.py"
+arguments="--job chat python train.py"
 ln -s "$TOP/deploy" .
 unset GRADFOLDD_LOCAL
-touch fast; $train; mv hashes undisturbed; rm fast; : >steps
+touch fast; gradfold worker $arguments; mv hashes undisturbed; rm fast; : >steps
 
 ip link add name switch up type bridge
 ip address add 10.9.0.100/24 dev switch
@@ -114,7 +114,7 @@ def test_slurm_requeues_at_the_time_limit_and_resumes_on_other_nodes(tmp_path_fa
         tmp_path_factory,
         f"""{SLURM}
         add 1 2 3
-        sbatch --time 4 "$TOP/deploy/elastic.sbatch" $train
+        sbatch --time 4 "$TOP/deploy/elastic.sbatch" $arguments
         trains 1; trains 3; remove 3; trains 1
         await is PENDING
         remove 1 2
@@ -137,7 +137,7 @@ def test_a_cancelled_slurm_job_saves_and_an_array_resumes_it(tmp_path_factory):
         scancel 1
         await is CANCELLED
         mv steps before; touch fast
-        array() {{ sbatch --wait --array 1-2 --nodes 1 "$TOP/deploy/elastic.sbatch" $train; }}
+        array() {{ sbatch --wait --array 1-2 --nodes 1 "$TOP/deploy/elastic.sbatch" $arguments; }}
         array || grep 'each task would train alone' slurm-*_1.out
         test ! -e steps
         TMPDIR=$PWD GRADFOLDD_LISTEN=0.0.0.0:7433 serve chat
