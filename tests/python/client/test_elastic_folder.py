@@ -222,6 +222,16 @@ def test_only_old_files_of_the_own_run_are_deleted(folder):
     assert list(files(folder)) == [4, 6, 9, 10, 11]
 
 
+def test_two_groups_that_share_a_folder_keep_their_newest_files(folder):
+    train_until(2)
+    with machine() as first, machine() as second:
+        slow, fast = (Worker(client, "job", checkpoint_every=1) for client in (first, second))
+        slow.run(5)
+        for steps in range(10, 20):  # each end of a plan gets a file
+            fast.run(steps)
+    assert 5 in files(folder) and 19 in files(folder) and len(files(folder)) <= 8
+
+
 def test_a_job_that_was_deleted_on_its_server_does_not_return(folder):
     with machine() as client:
         Worker(client, "job").run(6)
