@@ -218,7 +218,7 @@ class Member(Presence):
         self._line = line
         self._saved: Record | None = None
         self._has_warned_of_disk = False
-        self._stages: dict[tuple[int, str], int] = {}
+        self._stages: dict[str, int] = {}
         self._has_joined = threading.Event()
         self._may_start = threading.Event()
         self._save_record()  # for `gradfold line`
@@ -315,11 +315,14 @@ class Member(Presence):
             self._has_warned_of_disk = True
 
     def _log_changes(self, others: list[CData]) -> None:
-        before = self._stages
-        self._stages = {(other.id, to_str(other.address)): other.stage for other in others}
+        """Goes by addresses, because a machine with a new disk is a new member at the old one."""
+        before, self._stages = self._stages, {}
+        for other in others:
+            address = to_str(other.address)
+            self._stages[address] = max(other.stage, self._stages.get(address, other.stage))
         has_lost_one = False
-        for (id_, address), stage in self._stages.items():
-            has_worked = before.get((id_, address), lib.GF_STAGE_ABSENT) >= lib.GF_STAGE_JOINED
+        for address, stage in self._stages.items():
+            has_worked = before.get(address, lib.GF_STAGE_ABSENT) >= lib.GF_STAGE_JOINED
             works = stage >= lib.GF_STAGE_JOINED
             if works and not has_worked:
                 logger.info("the machine at %s has joined", address)
