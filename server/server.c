@@ -79,6 +79,7 @@ static bool make_core(struct server *s)
         .fold_tasks = (unsigned)o->threads,
         .segments_max = descriptors.rlim_cur / DESCRIPTORS_PER_SEGMENT,
         .uses_segments = o->unix_path[0] != '\0',
+        .is_of_member = o->is_of_member,
     };
     if (o->state_dir[0] != '\0') {
         s->store = store_new(o->state_dir, o->state_is_default, o->job_bytes);

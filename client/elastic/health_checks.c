@@ -13,7 +13,7 @@ enum {
     CHECKS_IN_TIMEOUT = 2,
     REPORTED_FAULTS = 8,
     TURN_MS_MIN = 20,
-    TURN_MS_MAX = 250,    /* a worker that was away for longer has not waited meanwhile */
+    TURN_MS_MAX = 250, /* a worker that was away for longer has not waited meanwhile */
     NO_RUN_INTERVAL_MS = 500,
     OUTAGE_LOG_MS = 3000, /* a restart of a server is over sooner */
     WAIT_SLICE_MS = 125
@@ -62,7 +62,8 @@ static uint32_t interval_ms(const struct loop_job *job, const struct server_view
 {
     if (job->servers->roster != NULL)
         return roster_interval_ms(job, server);
-    if (job->run == 0 && server->state == SERVER_ANSWERS) /* a different machine may begin the run */
+    if (job->run == 0 &&
+        server->state == SERVER_ANSWERS) /* a different machine may begin the run */
         return NO_RUN_INTERVAL_MS;
     return job->servers->timeout_ms / CHECKS_IN_TIMEOUT;
 }

@@ -10,6 +10,7 @@
  * What can go wrong:
  *   2  a member has a different run than this disk   the member fails, and has announced nothing
  *   3  an address of the line has a different key    the same
+ *   3  the line leads to a job that has not begun    a member with a run waits until it has
  *   3  nobody answers                                the member waits without a limit
  *   4  the first machine ends before the job begins  the member fails */
 #include "gradfold/member.h"
@@ -40,6 +41,7 @@ struct gf_member {
     gf_member_args args; /* only the flags */
     uint64_t opened_ms;
     bool has_joined;
+    bool lacks_members;
     uint64_t steps; /* the most that a server has reported since the member has joined */
     gf_member_info others[ROSTER_MAX];
     char detours[SERVERS_MAX * SERVER_TEXT_MAX];
@@ -84,11 +86,12 @@ static bool was_in_last_step(gf_member *member, uint64_t id)
     return false;
 }
 
-/* A waiting member is as stale as this one, unless both have made their last step together. */
+/* A waiting member is as stale as this one, unless both have made their last step together. A member
+ * without a run may belong to a new training, which must not get this disk's old one. */
 static bool vouches(gf_member *member, const struct roster_entry *other)
 {
     const uint64_t own_run = member->roster.own.run, run = live_run_of(member, other);
-    if (other->info.stage == GF_STAGE_ABSENT || (own_run != 0 && run != 0 && run != own_run))
+    if (other->info.stage == GF_STAGE_ABSENT || (own_run != 0 && run != own_run))
         return false;
     if (other->info.stage >= GF_STAGE_JOINED)
         return true;
@@ -104,6 +107,32 @@ static bool has_met_member(gf_member *member)
     entry_each (entry, member)
         if (vouches(member, entry))
             return true;
+    return false;
+}
+
+/* Have all members that this one has met come back, too, and is one of its last step still away? */
+static bool lacks_member_of_last_step(gf_member *member)
+{
+    bool is_one_absent = false;
+    entry_each (entry, member) {
+        if (entry->info.stage >= GF_STAGE_JOINED)
+            return false;
+        is_one_absent |= entry->info.was_in_last_step && entry->info.stage == GF_STAGE_ABSENT;
+    }
+    return is_one_absent;
+}
+
+/* The new job's run will show whether it is this disk's training, as after a resume from a folder. */
+static bool line_leads_to_new_job(const gf_member *member)
+{
+    if (member->roster.own.run == 0)
+        return false;
+    server_each (server, member->job.servers) {
+        const bool is_of_line = !server->is_learned && server != own_server(member);
+        if (is_of_line && server->state == SERVER_ANSWERS &&
+            server_live_run(&member->job, server) == 0)
+            return true;
+    }
     return false;
 }
 
@@ -162,8 +191,11 @@ static bool decide_without_members(gf_member *member)
         return true;
     if (!check_is_same_training(member))
         return false;
-    if (args->continues_alone && has_line(member) && !has_run && !args->has_folder)
-        return loop_fail(&member->job, GF_NOT_FOUND, "this machine has no state of the job");
+    const bool has_state = own_server(member)->report.checkpoint.exists || args->has_folder;
+    if (args->continues_alone && (has_line(member) || has_run) && !has_state)
+        return loop_fail(&member->job, GF_NOT_FOUND, "this machine has no checkpoint of the job");
+    if (line_leads_to_new_job(member) && !args->continues_alone)
+        return true;
     if (args->continues_alone || has_newest_state(member)) {
         /* This disk may replace a lost one, whose address the other members still try. */
         const bool may_be_known = !has_run && args->has_given_secret && !args->continues_alone;
@@ -188,6 +220,7 @@ static bool decide_on_joining(gf_member *member)
     if (!has_met_member(member))
         return decide_without_members(member);
     member->has_joined = true;
+    member->lacks_members = lacks_member_of_last_step(member);
     return true;
 }
 
@@ -299,7 +332,7 @@ static bool may_start_workers(const gf_member *member)
         return true;
     if (member->has_joined)
         return own->report.stage >= GF_STAGE_JOINED;
-    if (own->report.stage == GF_STAGE_ABSENT)
+    if (own->report.stage == GF_STAGE_ABSENT || line_leads_to_new_job(member))
         return false;
     if (own->report.checkpoint.is_result)
         return has_tried_all(member, SUSPECT_MS);
@@ -308,11 +341,16 @@ static bool may_start_workers(const gf_member *member)
 
 static gf_member_status status_of(gf_member *member)
 {
+    const struct checkpoint_head *checkpoint = &own_server(member)->report.checkpoint;
     for (size_t i = 0; i < member->roster.n; i++)
         member->others[i] = member->roster.others[i].info;
     return (gf_member_status){.stage = member->roster.own.info.stage,
                               .may_start = may_start_workers(member),
                               .has_seen_step = member->args.has_seen_step,
+                              .lacks_members = member->lacks_members,
+                              .has_checkpoint = checkpoint->exists,
+                              .has_result = checkpoint->is_result,
+                              .checkpoint_step = checkpoint->position.step,
                               .others = member->others,
                               .n_others = member->roster.n,
                               .detours = list_detours(member)};
@@ -326,10 +364,11 @@ static bool take_member_turn(gf_member *member, gf_stage departure)
         announce_stage(member, stage_of(member, departure));
     if (!health_checks_poll(&member->job))
         return false;
+    if (roster_has_server(&member->roster))
+        describe_own_member(member);
     roster_review(&member->job);
     if (!roster_has_server(&member->roster))
         return true;
-    describe_own_member(member);
     if (!decide_on_joining(member))
         return false;
     announce_stage(member, stage_of(member, departure));

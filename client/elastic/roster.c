@@ -91,13 +91,17 @@ void roster_restore(struct loop_job *job, const gf_member_info *info)
 }
 
 /* The workers of a different training must not learn this address. Each new one would find two runs
- * of its job, and be refused. So the first health check of a server only asks. */
+ * of its job, and be refused. So the first health check of a server only asks. A server without a run
+ * may be about to begin a new training, which only a member that trains may prevent. */
 static bool may_announce_to(const struct loop_job *job, const struct server_view *server)
 {
-    const uint64_t own_run = job->servers->roster->own.run, run = server_live_run(job, server);
+    const struct roster_entry *own = &job->servers->roster->own;
+    const uint64_t run = server_live_run(job, server);
     if (server->state != SERVER_ANSWERS)
         return false;
-    return own_run == 0 || run == 0 || run == own_run;
+    if (own->run == 0 || run == own->run)
+        return true;
+    return run == 0 && own->info.stage != GF_STAGE_WAITING;
 }
 
 void roster_announce(const struct loop_job *job, const struct server_view *server,
@@ -154,11 +158,24 @@ void roster_take_answer(struct loop_job *job, const struct server_view *server,
         note_member(roster, result->known[i]);
 }
 
+/* The first answers can name this machine before it has learned its own id from them. */
+static void forget_own_entry(struct roster *roster)
+{
+    for (struct roster_entry *entry = roster->others; entry < roster->others + roster->n; entry++) {
+        const bool has_own_id = entry->info.id == roster->own.info.id;
+        if (has_own_id && strcmp(entry->info.address, roster->own.info.address) == 0) {
+            *entry = roster->others[--roster->n];
+            return;
+        }
+    }
+}
+
 void roster_review(struct loop_job *job)
 {
     struct roster *roster = job->servers->roster;
     const uint64_t now_ms = clock_now_ms();
     uint64_t answering = 0;
+    forget_own_entry(roster);
     server_each (server, job->servers) {
         const uint64_t answered_ms = roster->answered_ms[server - job->servers->all];
         const bool is_closed = server->state == SERVER_REFUSES ||
@@ -173,7 +190,8 @@ void roster_review(struct loop_job *job)
             entry->info.stage = GF_STAGE_ABSENT;
         else
             entry->heard_ms = (int64_t)now_ms;
-        entry->info.silent_s = (uint32_t)MIN(((int64_t)now_ms - entry->heard_ms) / 1000, UINT32_MAX);
+        entry->info.silent_s =
+            (uint32_t)MIN(((int64_t)now_ms - entry->heard_ms) / 1000, UINT32_MAX);
         server_each (server, job->servers)
             if (server->id == entry->server && (entry->witnesses & bit_of(job, server)) != 0)
                 entry->info.is_reached = true;

@@ -50,8 +50,9 @@ struct server_view {
     bool is_listed; /* the last lookup of that name has returned the address */
     /* The address is a member's, from the answer of a server. `name` is then of no other server. */
     bool is_learned;
-    uint64_t awaited_until_ms; /* so long a worker waits for the first answer of a learned address */
-    uint64_t heard_ms;         /* when the server last answered, or its member was present */
+    uint64_t
+        awaited_until_ms; /* so long a worker waits for the first answer of a learned address */
+    uint64_t heard_ms;    /* when the server last answered, or its member was present */
 
     enum server_state state;
     uint32_t id;    /* link_activity.process_id; 0: no server has answered here */

@@ -49,8 +49,7 @@ void job_folder_free(struct job_folder *folder)
 static char *format_file_name(const struct folder_file *file, char name[static NAME_MAX])
 {
     if (folder_file_is_checkpoint(file))
-        snprintf(name, NAME_MAX,
-                 "%s-%08" PRIu64 "-%016" PRIx64 "-%04x%04x-%" PRIu64 ".safetensors",
+        snprintf(name, NAME_MAX, "%s-%08" PRIu64 "-%016" PRIx64 "-%04x%04x-%" PRIu64 ".safetensors",
                  kind_names[file->kind], file->step, file->run, file->group, file->nonce,
                  file->bytes);
     else
@@ -277,8 +276,8 @@ static bool is_first_of_its_hour(const struct job_folder *folder, const struct f
     return true;
 }
 
-static bool is_newest_of_other_group(const struct job_folder *folder, const struct folder_file *file,
-                                     const struct folder_file *own)
+static bool is_newest_of_other_group(const struct job_folder *folder,
+                                     const struct folder_file *file, const struct folder_file *own)
 {
     if (file->kind != FILE_STEP || file->run != own->run || file->group == own->group)
         return false;

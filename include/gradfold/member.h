@@ -60,6 +60,11 @@ typedef struct gf_member_status {
     /* Workers may start. With GF_STAGE_WAITING, they can only load the result of a finished job. */
     bool may_start;
     bool has_seen_step; /* the job has made a step while this machine was a member */
+    /* The machine has joined members that have come back, too, while one of its last step was away. */
+    bool lacks_members;
+    bool has_checkpoint; /* on this machine's disk */
+    bool has_result;     /* that checkpoint is the job's result */
+    uint64_t checkpoint_step;
     const gf_member_info *others;
     size_t n_others;
     /* The addresses of `servers` at which a member answers that announces a different address, with
@@ -75,8 +80,9 @@ GF_API gf_code gf_member_open(const gf_member_args *args, gf_member **member, gf
 /* Exchanges news with the servers for a fraction of a second. Call it again at once.
  * departure: GF_STAGE_LEAVING, GF_STAGE_LEFT, or GF_STAGE_ABSENT while the machine stays.
  * GF_CONFLICT: the members have a different training than this machine. GF_UNAUTHENTICATED: a server
- * of the line has a different key. GF_NOT_FOUND: `continues_alone` is set, but there is no state.
- * GF_UNAVAILABLE: the first machine has ended before the job began. After an error, only gf_member_close() is allowed. */
+ * of the line has a different key. GF_NOT_FOUND: `continues_alone` is set, but there is no checkpoint.
+ * GF_UNAVAILABLE: the first machine has ended before the job began. After an error, only
+ * gf_member_close() is allowed. */
 GF_API gf_code gf_member_poll(gf_member *member, gf_stage departure, gf_member_status *status,
                               gf_error *error);
 

@@ -54,6 +54,7 @@ struct core *core_new(const struct core_config *config)
     for (size_t i = 0; i < SEGMENT_BUCKETS; i++)
         list_init(&core->segments[i]);
     list_init(&core->members.announcements);
+    core->members.own.stage = config->is_of_member ? STAGE_WAITING : STAGE_NONE;
     list_init(&core->staging_queue);
     list_init(&core->interrupted);
     list_init(&core->due_rounds);

@@ -39,6 +39,8 @@ struct core_config {
     uint64_t backlog_bytes_min; /* less staging needs no early fold; 0: DEFAULT_BACKLOG_BYTES_MIN */
     bool records;               /* fill update.records for a store, and send it ACTION_STORE */
     bool uses_segments;         /* large sums are in segments, which clients can map */
+    /* The server begins in STAGE_WAITING, because a worker can come before its member's command. */
+    bool is_of_member;
 };
 
 enum event_kind {

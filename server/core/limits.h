@@ -108,8 +108,8 @@ enum {
     LIMIT_WORKERS = 1024,
     LIMIT_HELD_ASSIGNMENTS = 2, /* a worker sends one assignment while it computes the next */
     LIMIT_CHUNKS = 1024,
-    LIMIT_SERVERS = 64,      /* in a placement, or in a claim */
-    LIMIT_MEMBERS = 64,      /* in each list of a health check and of its answer */
+    LIMIT_SERVERS = 64, /* in a placement, or in a claim */
+    LIMIT_MEMBERS = 64, /* in each list of a health check and of its answer */
     LIMIT_MEMBER_ADDRESS = 127,
     LIMIT_TOMBSTONES = 2048, /* tombstones of all job names together */
     /* A token whose names have so many tombstones evicts one, which leaves room for other tokens. */

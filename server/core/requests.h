@@ -214,7 +214,7 @@ enum order { /* numbered as on the wire */
     ORDER_MOVE = 10
 };
 
-enum stage { /* numbered as on the wire */
+enum member_stage { /* numbered as on the wire */
     STAGE_NONE,
     STAGE_LEFT,
     STAGE_LEAVING,
@@ -227,7 +227,7 @@ enum stage { /* numbered as on the wire */
 struct job_member {
     uint64_t id;
     char address[LIMIT_MEMBER_ADDRESS + 1];
-    enum stage stage;
+    enum member_stage stage;
     uint32_t server;
     uint64_t run;
     uint32_t silent_s;
@@ -238,7 +238,7 @@ struct job_member {
 struct server_path {
     uint32_t server;
     bool is_local;
-    enum stage stage;
+    enum member_stage stage;
     uint32_t spread_us;
     uint32_t alone_us;
 };

@@ -36,6 +36,12 @@ const struct command_option options_table[] = {
              "over https",
      .default_text = "off",
      .variable = "GRADFOLDD_ADMIN_ON_LISTEN"},
+    {.name = "member",
+     .kind = OPTION_SWITCH,
+     .help = "for `gradfold worker --listen`: coordinate no step until that command\n"
+             "has found out that this machine's state is not stale",
+     .default_text = "off",
+     .variable = "GRADFOLDD_MEMBER"},
     {.name = "admin-key",
      .value = "KEY",
      .kind = OPTION_TEXT,
@@ -364,6 +370,7 @@ static enum command_line_outcome read_addresses(struct command_line *line, struc
     }
     o->has_admin = !o->is_private && strcmp(admin, "off") != 0;
     o->admin_on_listen = o->has_admin && command_line_on(line, "admin-on-listen");
+    o->is_of_member = command_line_on(line, "member");
     if (o->has_admin && !ip_address_parse(admin, &o->admin))
         return command_line_refuse(line, "admin", admin, address_expected);
     for (unsigned i = 0; i < o->n_listen; i++) {

@@ -20,6 +20,7 @@ struct server_options {
     unsigned n_listen; /* 0: workers can use only the Unix socket */
     bool has_admin;
     bool admin_on_listen; /* the addresses for workers answer https, too */
+    bool is_of_member;    /* see core_config */
     struct ip_address admin;
     char admin_key[64 + 1];                /* the secret start of all HTTP paths; "": none */
     char unix_path[OPTIONS_UNIX_PATH_MAX]; /* "": no Unix socket */

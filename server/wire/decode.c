@@ -278,9 +278,10 @@ static void decode_put(const Gradfold__V1__Put *from, struct decoded *to)
     to->event.put = &to->put;
 }
 
-static enum stage decode_stage(Gradfold__V1__Stage stage)
+static enum member_stage decode_stage(Gradfold__V1__Stage stage)
 {
-    return (int)stage > STAGE_NONE && (int)stage <= STAGE_FIRST ? (enum stage)stage : STAGE_NONE;
+    return (int)stage > STAGE_NONE && (int)stage <= STAGE_FIRST ? (enum member_stage)stage
+                                                                : STAGE_NONE;
 }
 
 static struct server_path decode_path(const Gradfold__V1__ServerPath *from)

@@ -416,7 +416,8 @@ static bool encode_members(struct arena *arena, const struct core *core, uint64_
                            Gradfold__V1__HealthCheckResult *to)
 {
     const struct job_member own = members_own(core), *known, *announced[LIMIT_MEMBERS];
-    if (own.id == 0) /* the workers of other jobs must not be led to different servers */
+    if (own.stage ==
+        STAGE_NONE) /* the workers of other jobs must not be led to different servers */
         return true;
     to->n_announced = members_announced(core, now_ms, announced);
     to->n_known = members_known(core, &known);

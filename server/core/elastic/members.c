@@ -47,9 +47,9 @@ void members_note_check(struct core *core, struct peer *peer, const struct healt
 }
 
 /* The highest stage of the commands on this machine. STAGE_NONE: none is connected. */
-static enum stage stage_of_own_commands(const struct core *core)
+static enum member_stage stage_of_own_commands(const struct core *core)
 {
-    enum stage stage = STAGE_NONE;
+    enum member_stage stage = STAGE_NONE;
     list_each (link, &core->members.announcements) {
         const struct announcement *announcement = announcement_at(link);
         if (announcement->is_own_server && announcement->member.stage > stage)
@@ -62,7 +62,7 @@ static enum stage stage_of_own_commands(const struct core *core)
 struct job_member members_own(const struct core *core)
 {
     struct job_member own = core->members.own;
-    const enum stage stage = stage_of_own_commands(core);
+    const enum member_stage stage = stage_of_own_commands(core);
     if (stage != STAGE_NONE)
         own.stage = stage;
     else if (own.stage != STAGE_NONE && own.stage != STAGE_WAITING)
@@ -89,9 +89,9 @@ size_t members_known(const struct core *core, const struct job_member **known)
     return core->members.n_known;
 }
 
-enum stage members_stage_of(const struct core *core, uint32_t server)
+enum member_stage members_stage_of(const struct core *core, uint32_t server)
 {
-    enum stage stage = STAGE_NONE;
+    enum member_stage stage = STAGE_NONE;
     list_each (link, &core->members.announcements) {
         const struct announcement *announcement = announcement_at(link);
         const struct job_member *member = &announcement->member;
@@ -115,12 +115,11 @@ static bool has_machine_that_stays(const struct core *core, uint64_t now_ms)
 
 static bool is_used_by_worker(const struct elastic_job *elastic, uint64_t now_ms)
 {
-    const struct job *job = elastic->part->job;
     for (size_t i = 0; i < elastic->n_workers; i++)
         if (worker_is_responsive(worker_at(elastic, i), now_ms))
             return true;
-    for (const struct part *part = NULL; (part = job_next_part(job, part)) != NULL;) {
-        const uint64_t placement = part->placement.id;
+    list_each (link, &elastic->part->job->parts) {
+        const uint64_t placement = list_entry(link, struct part, of_job)->placement.id;
         if (placement != 0 && presence_names_placement(elastic, placement, now_ms))
             return true;
     }

@@ -10,14 +10,15 @@
 
 struct members {
     struct list announcements; /* struct announcement.link */
-    struct job_member own;     /* from the last announcement; id 0: no member runs this server */
+    struct job_member own;     /* from the last announcement; id 0: there was none */
     struct job_member known[LIMIT_MEMBERS];
     size_t n_known;
 };
 
 /* -- For all folders: see core/watch.h -- */
 
-/* The member that runs this server, with its present stage. id 0 and STAGE_NONE: there is none. */
+/* The member that runs this server, with its present stage. STAGE_NONE: there is none. id 0: it has
+ * not announced itself yet. */
 struct job_member members_own(const struct core *core);
 
 /* Writes the other members that are connected to this server. Returns their number. */
@@ -39,10 +40,10 @@ void members_note_check(struct core *core, struct peer *peer, const struct healt
 void members_forget(struct peer *peer);
 
 /* The stage of the member that runs a different server. STAGE_NONE: none is connected. */
-enum stage members_stage_of(const struct core *core, uint32_t server);
+enum member_stage members_stage_of(const struct core *core, uint32_t server);
 
 /* Should a job avoid the server of a member in this stage? */
-static inline bool stage_is_passing(enum stage stage)
+static inline bool stage_is_passing(enum member_stage stage)
 {
     return stage != STAGE_NONE && stage < STAGE_JOINED;
 }

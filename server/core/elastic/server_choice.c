@@ -20,7 +20,7 @@ enum {
 
 struct candidate {
     uint32_t id;
-    enum stage stage;
+    enum member_stage stage;
     bool is_proven;     /* a trial would not slow the job */
     uint64_t spread_us; /* see the message ServerPath; 0: unknown */
     uint64_t alone_us;

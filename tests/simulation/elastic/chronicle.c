@@ -31,7 +31,7 @@ static struct {
     uint64_t kinds; /* a bit for each of `faults` that this history has */
     bool is_flapping;
     uint64_t slowest_server_rate; /* in bytes per second */
-    bool is_busy[HOSTS_MAX]; /* a fault has stopped the server, or is about to */
+    bool is_busy[HOSTS_MAX];      /* a fault has stopped the server, or is about to */
     struct backup old[HOSTS_MAX];
 } storm;
 
@@ -94,7 +94,8 @@ const struct host *leading_host(void)
     uint64_t best_rank = 0;
     for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
         const struct elastic_job *its = host_training(host);
-        const uint64_t rank = its != NULL ? 1 + elastic_job_steps_done(its) * 100 + its->n_workers : 0;
+        const uint64_t rank =
+            its != NULL ? 1 + elastic_job_steps_done(its) * 100 + its->n_workers : 0;
         best = rank > best_rank ? host : best;
         best_rank = MAX(best_rank, rank);
     }

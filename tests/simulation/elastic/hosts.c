@@ -372,6 +372,7 @@ void host_start(struct host *host)
     struct rig *rig = host->rig = malloc(sizeof *rig);
     struct error error;
     config.records = true;
+    config.is_of_member = world.has_members;
     config.uid_seed = random_bits(&world.random);
     must(rig != NULL && rig_init(rig, &config));
     list_move(&rig->records.kept, &host->disk.records.kept);

@@ -219,6 +219,8 @@ class Member(Presence):
         self._saved: Record | None = None
         self._has_warned_of_disk = False
         self._stages: dict[str, int] = {}
+        self._checkpoint_step: int | None = None
+        self._has_result = False
         self._has_joined = threading.Event()
         self._may_start = threading.Event()
         self._save_record()  # for `gradfold line`
@@ -247,13 +249,15 @@ class Member(Presence):
             if time.monotonic() > explanation_time and not has_explained:
                 self._explain_wait()
                 has_explained = True
-        if not self.has_joined:
+        if not self.has_joined and not self._has_result:
             if not has_explained:
                 self._explain_wait()
             logger.info("until a member answers, a worker can only load the job's result")
 
     def _explain_wait(self) -> None:
         last_step = self.record.members_of_last_step()
+        if self._has_result and not self._reached:
+            return
         if not self._line and not last_step:
             logger.info("looking for other members of job '%s' for some seconds", self._job)
             return
@@ -264,12 +268,14 @@ class Member(Presence):
         if silent:
             facts.append(f"none answers at {', '.join(silent[:_SHOWN_ADDRESSES])}")
         if self._reached:
-            facts.append(f"the machines at {', '.join(self._reached)} wait, too")
-        if last_step:
+            facts.append(f"the machines at {', '.join(self._reached)} do not train yet")
+        if last_step and self._checkpoint_step is not None:
             advice = (
-                "The other machines may have gone on without this one. If they are lost, and this "
-                "one has the newest state, add --continue-alone"
+                f"This machine has saved step {self._checkpoint_step}, but the others may have "
+                "gone on. If they are lost, add --continue-alone"
             )
+        elif last_step:
+            advice = "This machine has no checkpoint, so it needs one of the others"
         else:
             advice = "Check that their ports are open. The job may also have ended"
         logger.warning(
@@ -290,11 +296,15 @@ class Member(Presence):
         super()._take_status(status)
         others = list(status.others[0 : status.n_others])
         self.detours = to_str(status.detours)
+        self._checkpoint_step = status.checkpoint_step if status.has_checkpoint else None
+        self._has_result = bool(status.has_result)
         self.record = dataclasses.replace(
             self.record,
             has_seen_step=bool(status.has_seen_step),
             others=[_other_of(other) for other in others],
         )
+        if status.lacks_members and not self.has_joined:
+            self._warn_of_absent_members(others)
         if status.stage != lib.GF_STAGE_WAITING:
             self._save_record()
             self._has_joined.set()
@@ -302,6 +312,19 @@ class Member(Presence):
             self._log_changes(others)
         if status.may_start:
             self._may_start.set()
+
+    def _warn_of_absent_members(self, others: list[CData]) -> None:
+        absent = [
+            to_str(other.address)
+            for other in others
+            if other.was_in_last_step and other.stage == lib.GF_STAGE_ABSENT
+        ]
+        logger.warning(
+            "job '%s' continues without the machines at %s, which took part in its last step. If "
+            "they have finished the job meanwhile, it is finished a second time",
+            self._job,
+            ", ".join(_unique(absent)),
+        )
 
     def _save_record(self) -> None:
         if self.record == self._saved:

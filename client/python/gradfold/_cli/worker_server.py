@@ -135,8 +135,9 @@ class JobServer:
                 "--log-level=warn",
                 f"--idle-exit={self._idle_seconds}s",
             ]
-            if listen:  # `gradfoldctl status` on other machines has only this port
-                command.append("--admin-on-listen")
+            if listen:
+                command.append("--member")
+                command.append("--admin-on-listen")  # other machines reach only that port
             with open(self.log, "wb") as log:
                 self._process = subprocess.Popen(
                     command,
