@@ -68,11 +68,14 @@ class Command:
     def output(self):
         return self.log.read_text("utf-8", errors="replace")
 
+    def has_ended(self):
+        return self.process.poll() is not None
+
     def wait_for(self, pattern):
         """Waits for output that comes after the last match, and returns the match."""
 
         def found():
-            has_ended = self.process.poll() is not None
+            has_ended = self.has_ended()
             match = re.compile(pattern).search(self.output(), self._seen)
             assert match or not has_ended, f"no '{pattern}' in:\n{self.output()}"
             return match
@@ -217,8 +220,5 @@ class Network:
 
 def joining_words(machine):
     """Follows what `gradfold worker --listen` has told a log about adding a machine."""
-    command = machine.wait_for(r"`(gradfoldctl token new .*)`")[1].split()
-    line = machine.wait_for(r"GRADFOLD_SERVER=.*\n")[0]
-    assert "gf1," not in machine.output()
-    token = subprocess.check_output(command, env=environment(machine.folder), text=True).strip()
-    return shlex.split(line.replace("=TOKEN", f"={token}"))
+    command = machine.wait_for(r"to add a machine, run `(gradfold line .*?)`")[1]
+    return shlex.split(machine.shell(f"{command} --show-secret"))

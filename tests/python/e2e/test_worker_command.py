@@ -357,7 +357,7 @@ def test_the_command_fails_if_its_server_dies(start):
 
 
 @pytest.mark.slow
-def test_a_terminal_shows_the_token(tmp_path):
+def test_a_terminal_shows_the_secret(tmp_path):
     words = ["gradfold", "worker", "--job", "chat", "--listen", "0.0.0.0:7433", "true"]
     reader, terminal = os.openpty()
     with (
@@ -368,10 +368,13 @@ def test_a_terminal_shows_the_token(tmp_path):
     ):
         os.close(terminal)
         with open(reader) as lines:
-            assert "GRADFOLD_TOKEN=gf1," in next(line for line in lines if "_TOKEN" in line)
+            assert any(re.search(r"GRADFOLD_SECRET=\S{32}", line) for line in lines)
             for server in processes_with(f"--state-dir={tmp_path}/"):
                 os.kill(server, signal.SIGKILL)
-            command.wait()
+            try:
+                command.wait(network.SECONDS)
+            finally:
+                command.kill()
 
 
 def test_a_port_in_use_is_named(start):

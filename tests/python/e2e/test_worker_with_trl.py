@@ -6,6 +6,7 @@ The model must be in the cache of Hugging Face: `hf download HuggingFaceTB/SmolL
 import contextlib
 import json
 import os
+import shlex
 import shutil
 import signal
 from pathlib import Path
@@ -88,7 +89,8 @@ def test_the_adapter_is_that_of_one_undisturbed_worker(tmp_path):
 
         first = ["gradfold", "worker", "--job", "chat", "--listen", f"{network.SERVER}:7433"]
         start(ann, [*first, *training])
-        line = ["env", *network.joining_words(ann)]
+        ann.wait_for("to add a machine")
+        line = ["env", *shlex.split(ann.shell("gradfold token --job chat"))]  # only a worker
         wait_for_steps(ann, 1)
         with frozen(ann):
             start(bob, line)
