@@ -157,6 +157,28 @@ def test_the_line_of_a_replaced_job_gets_one_sentence(cluster):
     expect_refusal(cluster.add().run(second.words))
 
 
+def test_an_old_disk_does_not_give_its_training_to_a_new_job_that_still_loads(cluster):
+    old, new = add(cluster, 2)
+    old.run(cluster.first_command()).train(5).kill()
+    line = new.run(
+        [*cluster.first_command()[: -len(cluster.program)], "sleep", "600"]
+    ).printed_line()
+    old.run([*line[:-2], *cluster.program]).wait_for(f"{WAITS}.*{new.endpoint} do not train yet")
+    new.kill()
+    new.run(cluster.first_command()).wait_for(f"job '{JOB}' is new")
+    expect_refusal(old)
+
+
+def test_a_machine_without_a_checkpoint_cannot_continue_alone(cluster):
+    first, second = cluster.start(add(cluster, 2))
+    second.train(3).signal_all(signal.SIGSTOP)
+    first.kill()
+    second.kill()
+    second.run(second.words).wait_for(f"{WAITS}.*has no checkpoint")
+    second.kill()
+    expect_refusal(second.run(with_options(second.words, "--continue-alone")))
+
+
 def test_a_machine_that_is_cut_off_says_so_and_meets_the_others_again(cluster):
     first, second, third = cluster.start(add(cluster, 3))
     cluster.partition([third])

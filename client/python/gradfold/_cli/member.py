@@ -11,7 +11,7 @@ import logging
 import socket
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -240,12 +240,13 @@ class Member(Presence):
     def has_joined(self) -> bool:
         return self._has_joined.is_set()
 
-    def wait_until_start(self) -> None:
-        """Returns when workers may start. Raises CommandError."""
+    def wait_until_start(self, check_server: Callable[[], None]) -> None:
+        """Returns when workers may start. Raises CommandError, as may `check_server`."""
         explanation_time = time.monotonic() + _SILENT_WAIT_SECONDS
         has_explained = False
         while not self._may_start.wait(0.05):
             self.check()
+            check_server()
             if time.monotonic() > explanation_time and not has_explained:
                 self._explain_wait()
                 has_explained = True

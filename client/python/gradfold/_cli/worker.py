@@ -464,6 +464,14 @@ def _check_is_not_stale(args: argparse.Namespace, directory: Path) -> None:
         record.save(directory)
 
 
+def _check_server(job: str, server: JobServer) -> None:
+    if not server.is_running():
+        raise CommandError(
+            f"cannot continue job '{job}': its server has ended, see '{server.log}'. "
+            "The same command starts the server again"
+        )
+
+
 def _train_with_server(
     args: argparse.Namespace, directory: Path, server: JobServer, presence: Presence, secret: str
 ) -> int:
@@ -476,11 +484,8 @@ def _train_with_server(
             _offer_line(args.job, directory, presence, secret)
             needs_line = False
         is_saving = any(worker.has_reported(Report.FINISHED) for worker in running)
-        if not is_saving and not server.is_running():
-            raise CommandError(
-                f"cannot continue job '{args.job}': its server has ended, see '{server.log}'. "
-                "The same command starts the server again"
-            )
+        if not is_saving:
+            _check_server(args.job, server)
 
     check([])
     if isinstance(presence, Member):
@@ -520,7 +525,7 @@ def _run_with_server(args: argparse.Namespace, given_secret: str | None) -> int:
         if isinstance(presence, Member):
             if not args.server:
                 _offer_line(args.job, directory, presence, secret)
-            presence.wait_until_start()
+            presence.wait_until_start(lambda: _check_server(args.job, server))
         status = _train_with_server(args, directory, server, presence, secret)
         seconds = None
     finally:
