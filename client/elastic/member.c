@@ -42,7 +42,8 @@ struct gf_member {
     uint64_t opened_ms;
     bool has_joined;
     bool lacks_members;
-    uint64_t steps; /* the most that a server has reported since the member has joined */
+    bool has_seen_new_job; /* stays set if that job's machine is started again */
+    uint64_t steps;        /* the most that a server has reported since the member has joined */
     gf_member_info others[ROSTER_MAX];
     char detours[SERVERS_MAX * SERVER_TEXT_MAX];
 };
@@ -194,7 +195,7 @@ static bool decide_without_members(gf_member *member)
     const bool has_state = own_server(member)->report.checkpoint.exists || args->has_folder;
     if (args->continues_alone && (has_line(member) || has_run) && !has_state)
         return loop_fail(&member->job, GF_NOT_FOUND, "this machine has no checkpoint of the job");
-    if (line_leads_to_new_job(member) && !args->continues_alone)
+    if (member->has_seen_new_job && !args->continues_alone)
         return true;
     if (args->continues_alone || has_newest_state(member)) {
         /* This disk may replace a lost one, whose address the other members still try. */
@@ -217,6 +218,7 @@ static bool decide_on_joining(gf_member *member)
         return loop_fail_with(&member->job, &own->fault);
     if (member->has_joined || own->report.stage == GF_STAGE_ABSENT)
         return true;
+    member->has_seen_new_job |= line_leads_to_new_job(member);
     if (!has_met_member(member))
         return decide_without_members(member);
     member->has_joined = true;
@@ -332,7 +334,7 @@ static bool may_start_workers(const gf_member *member)
         return true;
     if (member->has_joined)
         return own->report.stage >= GF_STAGE_JOINED;
-    if (own->report.stage == GF_STAGE_ABSENT || line_leads_to_new_job(member))
+    if (own->report.stage == GF_STAGE_ABSENT || member->has_seen_new_job)
         return false;
     if (own->report.checkpoint.is_result)
         return has_tried_all(member, SUSPECT_MS);

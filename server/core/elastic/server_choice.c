@@ -21,6 +21,7 @@ enum {
 struct candidate {
     uint32_t id;
     enum member_stage stage;
+    bool serves;        /* in the present placement */
     bool is_proven;     /* a trial would not slow the job */
     uint64_t spread_us; /* see the message ServerPath; 0: unknown */
     uint64_t alone_us;
@@ -96,7 +97,10 @@ static bool shows_good_link(const struct worker *worker, uint64_t shortest_ms)
 static struct candidate describe_server(const struct core *core, const struct elastic_job *elastic,
                                         uint32_t id, uint64_t shortest_ms)
 {
+    const struct coordination *placement = &elastic->placement;
     struct candidate server = {.id = id};
+    server.serves =
+        id == COORDINATOR_ID || server_is_listed(placement->servers, placement->n_servers, id);
     server.stage = id == COORDINATOR_ID ? members_own(core).stage : members_stage_of(core, id);
     for (size_t i = 0; i < elastic->n_workers; i++) {
         const struct worker *worker = worker_at(elastic, i);
@@ -152,16 +156,13 @@ static void drop_leaving(struct candidates *candidates)
 static void drop_unproven(const struct core *core, const struct elastic_job *elastic,
                           struct candidates *candidates)
 {
-    const struct coordination *placement = &elastic->placement;
     const bool is_pair =
         members_own(core).stage >= STAGE_JOINED && presence_count_users(elastic, core->now_ms) <= 2;
     bool may_serve[1 + LIMIT_SERVERS];
     for (size_t i = 0; i < candidates->n; i++) {
         const struct candidate *server = &candidates->all[i];
-        const bool serves = server->id == COORDINATOR_ID ||
-                            server_is_listed(placement->servers, placement->n_servers, server->id);
         const bool is_known = server->is_proven || server->is_measured;
-        may_serve[i] = serves || server->stage == STAGE_NONE || (is_known && !is_pair);
+        may_serve[i] = server->serves || server->stage == STAGE_NONE || (is_known && !is_pair);
     }
     keep_passing(candidates, may_serve);
 }
@@ -195,13 +196,21 @@ static uint64_t exchange_us(const struct elastic_job *elastic, const struct cand
     return sorted->all[n - 1].spread_us * elastic->n_workers / least(n, most(chunks, 1));
 }
 
+/* The margin is smaller for a server that was left out, or the choice would change back and forth. */
+static uint64_t allowed_us(const struct candidate *slowest, uint64_t best_us)
+{
+    const uint64_t margin_us = best_us * (SUBSET_PERCENT - 100) / 100 + NOISE_US;
+    const bool was_left_out = slowest->is_measured && !slowest->serves;
+    return best_us + (was_left_out ? margin_us / 2 : margin_us);
+}
+
 static void drop_slow(const struct elastic_job *elastic, struct candidates *sorted, uint32_t chunks)
 {
     uint64_t best_us = UINT64_MAX;
     for (size_t n = 1; n <= sorted->n; n++)
         best_us = least(best_us, exchange_us(elastic, sorted, n, chunks));
     while (exchange_us(elastic, sorted, sorted->n, chunks) >
-           best_us * SUBSET_PERCENT / 100 + NOISE_US)
+           allowed_us(&sorted->all[sorted->n - 1], best_us))
         sorted->n--;
 }
 

@@ -103,7 +103,7 @@ def test_a_slow_link_holds_no_chunks_and_does_not_coordinate(tmp_path, slow_numb
     with Cluster(tmp_path, elements=2**16, seconds=0.1) as cluster:
         machines = add(cluster, 4)
         for number, machine in enumerate(machines):
-            machine.limit_link(6 if number == slow_number else 96)
+            machine.limit_link(4 if number == slow_number else 96)
         cluster.start(machines)
         slow = machines.pop(slow_number)
         wait_for_servers(machines[0], machines)

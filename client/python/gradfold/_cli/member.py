@@ -270,7 +270,7 @@ class Member(Presence):
             facts.append(f"none answers at {', '.join(silent[:_SHOWN_ADDRESSES])}")
         if self._reached:
             facts.append(f"the machines at {', '.join(self._reached)} do not train yet")
-        if last_step and self._checkpoint_step is not None:
+        if self._checkpoint_step is not None:
             advice = (
                 f"This machine has saved step {self._checkpoint_step}, but the others may have "
                 "gone on. If they are lost, add --continue-alone"
