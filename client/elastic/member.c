@@ -98,6 +98,8 @@ static bool vouches(gf_member *member, const struct roster_entry *other)
         return true;
     if (other->info.stage != GF_STAGE_WAITING) /* it leaves, but its server still has the job */
         return run != 0;
+    if (member->has_seen_new_job || !has_tried_all(member, SUSPECT_MS))
+        return false;
     return run != 0 && run == own_run && was_in_last_step(member, other->info.id);
 }
 
@@ -123,15 +125,17 @@ static bool lacks_member_of_last_step(gf_member *member)
     return is_one_absent;
 }
 
-/* The new job's run will show whether it is this disk's training, as after a resume from a folder. */
+/* The new job's run will show whether it is this disk's training, as after a resume from a folder. A
+ * server that waits is no sign of a new job, because an empty disk may have replaced a lost one. */
 static bool line_leads_to_new_job(const gf_member *member)
 {
     if (member->roster.own.run == 0)
         return false;
     server_each (server, member->job.servers) {
         const bool is_of_line = !server->is_learned && server != own_server(member);
-        if (is_of_line && server->state == SERVER_ANSWERS &&
-            server_live_run(&member->job, server) == 0)
+        const bool may_train =
+            server->state == SERVER_ANSWERS && server->report.stage >= GF_STAGE_JOINED;
+        if (is_of_line && may_train && server_live_run(&member->job, server) == 0)
             return true;
     }
     return false;

@@ -83,6 +83,7 @@ def play_round(cluster, machines, plan, faults_max):
 
 
 @pytest.mark.exhaustive
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("first_fault", range(0, FAULTS, FAULTS_IN_JOB))
 def test_random_faults_of_machines_give_the_oracles_bits(tmp_path, first_fault):
     seed = int(os.environ.get("GRADFOLD_TEST_SEED") or random.randrange(10**9))

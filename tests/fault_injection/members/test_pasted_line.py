@@ -157,16 +157,34 @@ def test_the_line_of_a_replaced_job_gets_one_sentence(cluster):
     expect_refusal(cluster.add().run(second.words))
 
 
-def test_an_old_disk_does_not_give_its_training_to_a_new_job_that_still_loads(cluster):
-    old, new = add(cluster, 2)
-    old.run(cluster.first_command()).train(5).kill()
-    line = new.run(
-        [*cluster.first_command()[: -len(cluster.program)], "sleep", "600"]
-    ).printed_line()
-    old.run([*line[:-2], *cluster.program]).wait_for(f"{WAITS}.*{new.endpoint} do not train yet")
+@pytest.mark.parametrize("count", [1, 2])
+def test_old_disks_do_not_give_their_training_to_a_new_job_that_still_loads(cluster, count):
+    old_machines, new = cluster.start(add(cluster, count)), cluster.add()
+    old_machines[0].train(5)
+    for old in old_machines:
+        old.kill()
+    loading = [*cluster.first_command()[: -len(cluster.program)], "sleep", "600"]
+    new.run(loading).wait_for("starting the worker")
+    for old in old_machines:
+        old.run([*new.printed_line()[:-2], *cluster.program])
+    for old in old_machines:
+        old.wait_for(f"{WAITS}.*{new.endpoint}.* do not train yet")
     new.kill()
     new.run(cluster.first_command()).wait_for(f"job '{JOB}' is new")
-    expect_refusal(old)
+    for old in old_machines:
+        expect_refusal(old)
+
+
+def test_the_last_machine_continues_beside_an_empty_disk_at_an_address_of_its_line(cluster):
+    first, second = cluster.start(add(cluster, 2))
+    line = second.train(3).asked_line()
+    first.kill()
+    second.wait_for("this machine is alone now")
+    second.train(8).process.terminate()
+    assert second.status() == 143
+    first.erase_disk()
+    first.run(line).wait_for(WAITS)
+    cluster.expect_oracle([second.run(second.words), first.train()])
 
 
 def test_a_machine_without_a_checkpoint_cannot_continue_alone(cluster):

@@ -250,7 +250,12 @@ class Member(Presence):
             if time.monotonic() > explanation_time and not has_explained:
                 self._explain_wait()
                 has_explained = True
-        if not self.has_joined and not self._has_result:
+        if not self.has_joined and self._has_result:
+            logger.info(
+                "this machine has the job's result. For further steps, it needs another member, "
+                "or --continue-alone"
+            )
+        elif not self.has_joined:
             if not has_explained:
                 self._explain_wait()
             logger.info("until a member answers, a worker can only load the job's result")
