@@ -1,12 +1,18 @@
 #include "elastic/diagnostics.h"
 
+#include <sys/param.h>
+
+#include "base/remedies.h"
 #include "elastic/state_difference.h"
 #include "link/clock.h"
 
 enum {
     BEHIND_MS = 5000, /* a worker that is behind for less may still catch up */
-    BEHIND_STEPS = 10
+    BEHIND_STEPS = 10,
+    IMPROVABLE_STEPS = 8 /* the servers of new machines shorten the exchange after some steps */
 };
+
+#define SAVED_S_MIN 0.25 /* a busy machine can delay any step for so long */
 
 /* A difference of two states up to this one is taken for rounding. */
 #define STATE_ROUNDING 1e-6
@@ -114,6 +120,47 @@ void diagnose_lag(gf_loop *loop)
             "less often",
             loop->job.position.step, done, done - loop->behind_since_step);
     }
+}
+
+static struct step_costs costs_of_last_step(const gf_loop *loop)
+{
+    const struct step *work = &loop->work;
+    const uint64_t *lap_us = work->stopwatch.lap_us;
+    uint64_t step_us = 0, exchange_us = lap_us[TIME_SENDING];
+    for (size_t i = 0; i < STEP_PHASES; i++)
+        step_us += lap_us[i];
+    if (lap_us[TIME_COMPUTING] == 0) /* the worker has got no work, so it has only received */
+        exchange_us += recent_times_usual(&work->uploads.whole_times);
+    if (work->outrun_ms != 0)
+        step_us = MIN(step_us, work->outrun_ms * 1000);
+    return (struct step_costs){.step_s = (double)step_us / 1e6,
+                               .microbatch_s =
+                                   (double)recent_times_usual(&work->program_times) / 1e6,
+                               .adding_s = (double)recent_times_usual(&work->adding_times) / 1e6,
+                               .exchange_s = (double)exchange_us / 1e6,
+                               .update_s = (double)lap_us[TIME_UPDATE] / 1e6,
+                               .gradient_bytes = work->layout.offsets[work->layout.n_gradients],
+                               .microbatches = work->microbatches,
+                               .workers = work->n_workers,
+                               .local_steps = work->local_steps,
+                               .is_rounded = work->layout.rounding != ROUNDING_OFF};
+}
+
+void diagnose_costs(gf_loop *loop)
+{
+    const struct step_costs costs = costs_of_last_step(loop);
+    char remedies[REMEDIES_TEXT_MAX];
+    if (remedies_describe(&costs, remedies) < SAVED_S_MIN) {
+        loop->improvable_steps = 0;
+        return;
+    }
+    loop->improvable_steps++;
+    if (loop->improvable_steps >= IMPROVABLE_STEPS && loop_log_once(&loop->job, TOPIC_REMEDIES))
+        loop_log(
+            &loop->job, true,
+            "a step takes %.1f s. This worker needs %.2f s to compute a micro-batch, %.2f s to "
+            "add it, and %.1f s for an exchange.%s",
+            costs.step_s, costs.microbatch_s, costs.adding_s, costs.exchange_s, remedies);
 }
 
 void diagnose_wait(gf_loop *loop)

@@ -19,6 +19,9 @@ void diagnose_missing_file(gf_loop *loop, const struct packed_state *own);
 /* Warns if the worker replays more slowly than the job advances, and sets step.outrun_ms. */
 void diagnose_lag(gf_loop *loop);
 
+/* Warns once if a setting would have shortened the last steps. Call it after the stopwatch's lap. */
+void diagnose_costs(gf_loop *loop);
+
 /* Tells why the coordinator makes the worker wait for a state. */
 void diagnose_wait(gf_loop *loop);
 

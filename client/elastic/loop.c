@@ -119,6 +119,7 @@ static bool end_step(gf_loop *loop, bool is_last)
     }
     const bool has_kept_up = !loop->is_replay && loop->work.steps_done <= loop->work.number + 1;
     stopwatch_lap(&loop->work.stopwatch, has_kept_up);
+    diagnose_costs(loop);
     loop->retry_ms = 0;
     /* After an update with zeros, the state is at no position of the run. Either a checkpoint
      * replaces it, or the worker has given up its wait in order to leave. */
@@ -502,11 +503,28 @@ static bool check_may_push(gf_loop *loop, uint32_t index, uint32_t weight)
     return true;
 }
 
+/* A push begins with its first piece, or else with gf_loop_push(). */
+static void note_begin_of_push(gf_loop *loop, uint32_t weight)
+{
+    if (loop->stream.is_open || weight == 0)
+        return;
+    recent_times_add(&loop->work.program_times, clock_now_us() - loop->computing_from_us);
+    loop->adding_from_us = stopwatch_read(&loop->work.stopwatch, TIME_COMPUTING);
+}
+
+static void note_end_of_push(gf_loop *loop, uint32_t weight)
+{
+    const uint64_t computing_us = stopwatch_read(&loop->work.stopwatch, TIME_COMPUTING);
+    if (weight > 0)
+        recent_times_add(&loop->work.adding_times, computing_us - loop->adding_from_us);
+}
+
 bool gf_loop_add_pieces(gf_loop *loop, uint32_t index, const gf_piece *pieces, size_t n,
                         uint32_t weight)
 {
     if (loop_has_failed(loop))
         return end_call(loop, false);
+    note_begin_of_push(loop, weight);
     bool is_ok = check_may_push(loop, index, weight);
     for (size_t i = 0; is_ok && weight > 0 && i < n; i++)
         is_ok = gradient_stream_add(loop, &pieces[i], weight);
@@ -550,7 +568,9 @@ bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients, c
 {
     if (loop_has_failed(loop))
         return end_call(loop, false);
+    note_begin_of_push(loop, weight);
     const bool is_pushed = push_microbatch(loop, index, gradients, loss, weight);
+    note_end_of_push(loop, weight);
     gradient_stream_free(&loop->stream);
     return end_call(loop, is_pushed);
 }
@@ -634,8 +654,5 @@ bool gf_loop_metrics(gf_loop *loop, const gf_metric **metrics, size_t *n)
 gf_loop_info gf_loop_get_info(const gf_loop *loop)
 {
     const struct step *work = &loop->work;
-    return (gf_loop_info){.workers = work->n_workers,
-                          .is_reporter = work->is_reporter,
-                          .microbatch_us = recent_times_usual(&work->microbatch_times),
-                          .push_us = recent_times_usual(&work->uploads.whole_times)};
+    return (gf_loop_info){.workers = work->n_workers, .is_reporter = work->is_reporter};
 }

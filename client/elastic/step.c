@@ -32,6 +32,7 @@ bool step_init(struct loop_job *job, struct step *step, const gf_loop_args *args
     snprintf(step->name, sizeof step->name, "%s:%ld", host, (long)getpid());
     step->microbatches = args->microbatches;
     step->checkpoint_every = args->checkpoint_every;
+    step->local_steps = args->local_steps;
     const char *cache_mib = getenv("GRADFOLD_MEAN_CACHE_MIB");
     step->cache_bytes = (cache_mib != NULL ? strtoull(cache_mib, NULL, 10) : CACHE_MIB) << 20;
     step->pushes_alone = is_yes(getenv("GRADFOLD_PUSH_ALONE"));
@@ -153,6 +154,9 @@ static void report_times(const struct step *step, want_kind want, Gradfold__V1__
 {
     const uint64_t microbatch_us = recent_times_usual(&step->microbatch_times);
     SET(claim, microbatch_us, microbatch_us);
+    SET(claim, program_us, recent_times_usual(&step->program_times));
+    SET(claim, adding_us, recent_times_usual(&step->adding_times));
+    SET(claim, local_steps, step->local_steps);
     SET(claim, push_ms, whole_ms(recent_times_usual(&step->uploads.assignment_times)));
     SET(claim, sending_ms, uploads_sending_ms(&step->uploads));
     const uint64_t later_ms =

@@ -76,6 +76,10 @@ struct step {
     uint32_t successor;            /* of the last answer, if that was ORDER_MOVE */
     uint64_t outrun_ms; /* the time of the job's steps if the worker cannot catch up; else 0 */
     struct recent_times microbatch_times;
+    /* For advice: see the message Claim. */
+    struct recent_times program_times;
+    struct recent_times adding_times;
+    uint32_t local_steps;
     struct recent_times pause_times; /* from ORDER_DONE to the next claim for work */
     uint64_t done_us;                /* when ORDER_DONE came; 0: the pause is measured */
     uint64_t idle_steps;             /* steps in a row in which the worker has got no assignment */

@@ -37,6 +37,12 @@ void stopwatch_switch(struct stopwatch *watch, enum step_phase next)
     watch->phase = next;
 }
 
+uint64_t stopwatch_read(struct stopwatch *watch, enum step_phase phase)
+{
+    stopwatch_charge(watch, watch->phase, UINT64_MAX);
+    return watch->us[phase];
+}
+
 void stopwatch_lap(struct stopwatch *watch, bool is_typical)
 {
     stopwatch_switch(watch, TIME_WAITING);

@@ -38,5 +38,8 @@ void stopwatch_switch(struct stopwatch *watch, enum step_phase next);
 /* Counts the time from the last switch until end_us, or at most until now, for `phase`. */
 void stopwatch_charge(struct stopwatch *watch, enum step_phase phase, uint64_t end_us);
 
+/* The time that the current step has spent in a phase until now. */
+uint64_t stopwatch_read(struct stopwatch *watch, enum step_phase phase);
+
 /* Ends a step. is_typical false: its times are discarded. */
 void stopwatch_lap(struct stopwatch *watch, bool is_typical);

@@ -58,7 +58,7 @@ typedef struct gf_state {
     const char *tree_definition;
 } gf_state;
 
-/* Stochastic rounding of the gradients, for slow links: see docs/recipes.md. */
+/* Stochastic rounding of the gradients, for slow links: see docs/slow-links.md. */
 typedef enum gf_rounding {
     GF_ROUNDING_COARSE = 1, /* sends about 7 bits for an element; enough for Adam */
     GF_ROUNDING_FINE = 2,   /* two more bits, which Muon needs */
@@ -111,6 +111,9 @@ typedef struct gf_loop_args {
     /* For each gradient: may it be rounded? Copied. Say false for statistics and counts. NULL: those
      * with two or more dimensions. Only GF_F32 and GF_BF16 are ever rounded. */
     const bool *may_round;
+    /* The optimizer steps that the program makes in a micro-batch, if more than one. Is used only for
+     * the advice of warnings and status reports. */
+    uint32_t local_steps;
 } gf_loop_args;
 
 /* Consecutive bytes of one gradient. */
@@ -126,14 +129,12 @@ typedef struct gf_metric {
     double mean; /* weighted, of the micro-batches that have given the metric */
 } gf_metric;
 
-/* The job's status as of this worker's last step, and the worker's own timings. */
+/* The job's status as of this worker's last step. */
 typedef struct gf_loop_info {
     uint32_t workers; /* number of live workers, including this one */
     /* True for one live worker at a time, which may write a log that the workers share. The role
      * passes on if that worker ends or falls behind. */
     bool is_reporter;
-    uint64_t microbatch_us; /* usual time of a micro-batch; 0: unknown */
-    uint64_t push_us;       /* usual time for sending a gradient; 0: unknown */
 } gf_loop_info;
 
 typedef struct gf_loop gf_loop;

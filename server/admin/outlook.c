@@ -2,6 +2,7 @@
 
 #include <math.h>
 #include <stdio.h>
+#include <string.h>
 
 #include "admin/http.h"
 #include "core/elastic/presence.h"
@@ -107,13 +108,42 @@ static void advise(const struct team *team, struct outlook *outlook)
     } else {
         outlook->limit = limits[limit].name;
         snprintf(outlook->advice, sizeof outlook->advice,
-                 NO_HELP "%s the limit, and %.64s spends %.0f%% of a step %s.%s",
+                 NO_HELP "%s the limit, and %.64s spends %.0f%% of a step %s.",
                  limits[limit].subject, worker->name,
-                 100 * worker->times.phase_s[limit] / worker->times.total_s, limits[limit].activity,
-                 limit == TIME_SENDING && team->elastic->spec.rounding == ROUNDING_OFF
-                     ? " A job with the setting rounding=\"fine\" sends fewer bytes."
-                     : "");
+                 100 * worker->times.phase_s[limit] / worker->times.total_s,
+                 limits[limit].activity);
     }
+}
+
+/* A worker with a slow link may get no work, and then reports only the time of its exchanges. */
+static double longest_exchange_s(const struct team *team)
+{
+    double seconds = team->longest[TIME_SENDING]->times.phase_s[TIME_SENDING];
+    for (size_t i = 0; i < team->elastic->n_workers; i++) {
+        const struct worker *worker = worker_at(team->elastic, i);
+        if (is_in_team(team, worker) && worker->times.phase_s[TIME_COMPUTING] <= 0)
+            seconds = fmax(seconds, (worker->exchange_ms + (double)worker->status.push_ms) / 1000);
+    }
+    return seconds;
+}
+
+static void add_remedies(const struct team *team, struct outlook *outlook)
+{
+    const struct worker_status *fastest = &team->fastest->status;
+    const struct step_costs costs = {.step_s = outlook->times.total_s,
+                                     .microbatch_s = (double)fastest->program_us / 1e6,
+                                     .adding_s = (double)fastest->adding_us / 1e6,
+                                     .exchange_s = longest_exchange_s(team),
+                                     .update_s = outlook->times.phase_s[TIME_UPDATE],
+                                     .gradient_bytes = fastest->mean_bytes,
+                                     .microbatches = team->elastic->spec.microbatches,
+                                     .workers = team->n,
+                                     .local_steps = fastest->local_steps,
+                                     .is_rounded = team->elastic->spec.rounding != ROUNDING_OFF};
+    const size_t length = strlen(outlook->advice);
+    char remedies[REMEDIES_TEXT_MAX];
+    remedies_describe(&costs, remedies);
+    snprintf(outlook->advice + length, sizeof outlook->advice - length, "%s", remedies);
 }
 
 struct outlook outlook_of(const struct elastic_job *elastic, uint64_t now_ms)
@@ -149,5 +179,6 @@ struct outlook outlook_of(const struct elastic_job *elastic, uint64_t now_ms)
     const double ms = ceil(steps * mean->total_s * 1000);
     outlook.remaining_ms = ms > 0 && ms < 0x1p53 ? (uint64_t)ms : 0;
     advise(&team, &outlook);
+    add_remedies(&team, &outlook);
     return outlook;
 }

@@ -2,6 +2,7 @@
  * docs/monitoring.md states the rule. */
 #pragma once
 
+#include "base/remedies.h"
 #include "core/elastic/elastic_job.h"
 
 extern const char *const step_phase_names[STEP_PHASES];
@@ -12,7 +13,8 @@ struct outlook {
     const char *limit;       /* NULL: no step is measured, and the fields below are not set */
     struct step_times times; /* the mean of the responsive workers */
     uint64_t remaining_ms;   /* 0: unknown */
-    char advice[320];        /* one sentence about `limit` */
+    /* One sentence about `limit`, and one for each setting that would help. */
+    char advice[320 + REMEDIES_TEXT_MAX];
 };
 
 /* Needs the core's mutex. */

@@ -284,6 +284,9 @@ struct claim_offer {
     uint32_t sending_ms;
     uint32_t backlog_ms;
     const uint64_t *phase_us; /* STEP_PHASES times, or NULL */
+    uint64_t program_us;
+    uint64_t adding_us;
+    uint32_t local_steps;
     struct state_report state;
     uint64_t lineage;
     uint64_t placement;

@@ -252,6 +252,16 @@ TRL_METHODS = (
     "compute_loss",
     "_compute_loss",
 )
+LOCAL_STEPS = Feature(
+    title="local steps",
+    why="They do not call the optimizer's step(), so they must refuse an optimizer with hooks.",
+    reads=(
+        *_in("torch.optim:Adam()", "_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"),
+        *_in(
+            "torch.optim.optimizer", "_global_optimizer_pre_hooks", "_global_optimizer_post_hooks"
+        ),
+    ),
+)
 ELASTIC_TRAINER = Feature(
     title="a Trainer as an elastic worker",
     why="A callback can neither skip a step nor replace its gradients. One of the workers that "
@@ -266,7 +276,10 @@ ELASTIC_TRAINER = Feature(
         *_in(_TRAINER, "_init_training_state", "_load_optimizer_and_scheduler", "_run_epoch"),
         *_in("transformers.trainer_callback:CallbackHandler", "on_save", "call_event"),
     ),
-    reads=_in(f"{_TRAINER}()", "current_flos"),
+    reads=(
+        *_in(f"{_TRAINER}()", "current_flos"),
+        *_in(_TRAINER, "_clip_grad_norm", "_get_grad_norm"),
+    ),
     may_replace=_in("wandb", "init"),
     may_read=(
         *_in("trl:SFTTrainer()", "_metrics", TRL_TOKENS),
@@ -290,7 +303,15 @@ DATA_LOADERS = Feature(
 )
 
 
-FEATURES = (IMPORT_HOOKS, BACKEND, FSDP2_PREFETCH, COMPRESSION, ELASTIC_TRAINER, DATA_LOADERS)
+FEATURES = (
+    IMPORT_HOOKS,
+    BACKEND,
+    FSDP2_PREFETCH,
+    COMPRESSION,
+    LOCAL_STEPS,
+    ELASTIC_TRAINER,
+    DATA_LOADERS,
+)
 
 
 # -- The two ways to patch ------------------------------------------------------------------------

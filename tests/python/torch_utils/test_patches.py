@@ -100,6 +100,15 @@ def compression(feature):
             watch_ddp()
 
 
+def local_steps(feature):
+    from gradfold.local_steps import LocalSteps
+
+    optimizer = torch.optim.Adam(torch.nn.Linear(1, 1).parameters())
+    for name in each_removed(feature):
+        with fails(name):
+            LocalSteps(optimizer)
+
+
 def elastic_trainer(feature):
     import transformers
 
@@ -124,6 +133,7 @@ TRIALS = {
     patches.BACKEND: backend,
     patches.FSDP2_PREFETCH: prefetch,
     patches.COMPRESSION: compression,
+    patches.LOCAL_STEPS: local_steps,
     patches.ELASTIC_TRAINER: elastic_trainer,
     patches.DATA_LOADERS: data_loaders,
 }

@@ -106,6 +106,12 @@ def _public_address(text: str) -> str:
     raise argparse.ArgumentTypeError("needs HOST:PORT, such as ssh5.example.org:41022")
 
 
+def _count(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"needs a whole number of at least 1, not '{text}'")
+    return int(text)
+
+
 def _parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = Parser(
         prog="gradfold worker",
@@ -160,7 +166,7 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
     )
     parser.add_argument(
         "--checkpoint-every",
-        type=int,
+        type=_count,
         metavar="STEPS",
         help="steps from one checkpoint to the next [default: by time, a twentieth of it]",
     )
@@ -171,6 +177,23 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         metavar="MODE",
         help="fine or coarse: round the gradients, so that a slow link carries fewer bytes "
         f"[default: off] [environment: {env.ROUNDING}]",
+    )
+    parser.add_argument(
+        "--microbatches",
+        default=os.environ.get(env.MICROBATCHES) or None,
+        type=_count,
+        metavar="N",
+        help="parts into which a Trainer's step is divided. A worker adds the batches of a part on "
+        "its GPU, and pushes once [default: at most 16; with --local-steps: 4] "
+        f"[environment: {env.MICROBATCHES}]",
+    )
+    parser.add_argument(
+        "--local-steps",
+        default=os.environ.get(env.LOCAL_STEPS) or None,
+        type=_count,
+        metavar="H",
+        help="make one exchange for H steps of a Trainer, for slow links. That changes the "
+        f"training [default: 1] [environment: {env.LOCAL_STEPS}]",
     )
     parser.add_argument(
         "--non-finite",
@@ -196,8 +219,6 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         )
     if args.public_address and not args.listen:
         parser.error("--public-address needs --listen, such as --listen 0.0.0.0:7433")
-    if args.checkpoint_every is not None and args.checkpoint_every < 1:
-        parser.error("--checkpoint-every must be at least 1")
     if args.checkpoint_dir and not os.path.isdir(args.checkpoint_dir):
         parser.error(
             f"cannot read the checkpoint folder '{args.checkpoint_dir}'. Mount it, or create it "
@@ -416,6 +437,10 @@ def _words_for_others(args: argparse.Namespace) -> list[str]:
         words += ["--checkpoint-every", str(args.checkpoint_every)]
     if args.rounding != "off":
         words += ["--rounding", args.rounding]
+    if args.microbatches:
+        words += ["--microbatches", str(args.microbatches)]
+    if args.local_steps:
+        words += ["--local-steps", str(args.local_steps)]
     if args.non_finite != "reject":
         words += ["--non-finite", args.non_finite]
     return [*words, *args.command]
@@ -559,6 +584,8 @@ def main(argv: Sequence[str]) -> int:
     os.environ[env.CHECKPOINT_DIR] = args.checkpoint_dir or ""
     os.environ[env.ROUNDING] = args.rounding
     os.environ[env.NON_FINITE] = args.non_finite
+    os.environ[env.MICROBATCHES] = str(args.microbatches or "")
+    os.environ[env.LOCAL_STEPS] = str(args.local_steps or "")
     if args.server and not args.listen:
         return _run_without_server(args, secret)
     return _run_with_server(args, secret)

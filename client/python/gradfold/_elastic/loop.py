@@ -143,8 +143,10 @@ class _Callbacks:
         log_line(to_str(line), is_warning)
 
 
-def _settings_text(settings: str | Mapping[str, Any]) -> str:
+def _settings_text(settings: str | Mapping[str, Any], local_steps: int = 1) -> str:
     """The server's error shows the first line that differs."""
+    if local_steps > 1:
+        return f"local_steps={local_steps}\n{_settings_text(settings)}"
     if isinstance(settings, str):
         return settings
     lines = []
@@ -157,20 +159,16 @@ def _settings_text(settings: str | Mapping[str, Any]) -> str:
 
 
 class LoopInfo(NamedTuple):
-    """The job's status as of this worker's last step, and the worker's own timings.
+    """The job's status as of this worker's last step.
 
     Attributes:
         workers: The number of live workers, with this one.
         is_reporter: True for one live worker at a time, which may write a log that the workers
             share. The role passes on if that worker ends or falls behind.
-        microbatch_seconds: The usual time of a micro-batch, or 0 if that is unknown.
-        push_seconds: The usual time for sending a gradient, or 0 if that is unknown.
     """
 
     workers: int
     is_reporter: bool
-    microbatch_seconds: float
-    push_seconds: float
 
 
 class _Gradient(NamedTuple):
@@ -293,6 +291,8 @@ class ElasticLoop:
             $GRADFOLD_ROUNDING, or else "off".
         unrounded: Parts of `like` that are no gradients, such as statistics. Each is a path that
             is joined with dots, such as "codebook" or "1.counts".
+        local_steps: The optimizer steps in a micro-batch: see `gradfold.local_steps`. The loop only
+            compares the number with the job's, and uses it for its advice.
         metrics: Lets `push()` take metrics. Each micro-batch that has some sends 8 KiB more.
         uncompared: Keys of `state` whose values are saved and loaded, but may differ between
             workers, such as a log with times. Each is data for JSON, or an object whose
@@ -329,6 +329,7 @@ class ElasticLoop:
         reduction: str = "mean",
         rounding: str | None = None,
         unrounded: Sequence[str] = (),
+        local_steps: int = 1,
         metrics: bool = False,
         uncompared: Sequence[str] = (),
         repeat_steps: bool = True,
@@ -383,7 +384,8 @@ class ElasticLoop:
             first_step=unsigned("first_step", first_step, 62),
             gradients=gradients,
             n_gradients=len(gradients),
-            settings=_settings_text(settings).encode(),
+            settings=_settings_text(settings, local_steps).encode(),
+            local_steps=unsigned("local_steps", local_steps, 32),
             reduction=_REDUCTIONS[reduction],
             rounding=_ROUNDINGS[rounding],
             may_round=ffi.new("bool[]", _may_round(self._gradients, unrounded)),
@@ -660,11 +662,9 @@ class ElasticLoop:
 
     @property
     def info(self) -> LoopInfo:
-        """The number of workers, whether this one should report, and its times."""
+        """The number of workers, and whether this one should report."""
         info = lib.gf_loop_get_info(self._handle())
-        return LoopInfo(
-            info.workers, bool(info.is_reporter), info.microbatch_us / 1e6, info.push_us / 1e6
-        )
+        return LoopInfo(info.workers, bool(info.is_reporter))
 
     @property
     def is_replay(self) -> bool:

@@ -7,7 +7,6 @@ from typing import Any
 
 import torch
 
-from gradfold._elastic.loop import LoopInfo
 from gradfold._trainer import checks, microbatches
 
 # Computes batches as one step with a seed, and returns the loss and the gradients
@@ -106,19 +105,8 @@ def _for_groups(trainer: Any, workers: int) -> str:
     )
 
 
-def for_idle_workers(trainer: Any, count: int, workers: int, batch: Any, trial: Trial) -> str:
-    """For a step of `count` micro-batches, which `workers` should be able to share."""
+def for_too_few_batches(trainer: Any, workers: int, batch: Any, trial: Trial) -> str:
+    """For a step that cannot be divided into a micro-batch for each of `workers`."""
     if getattr(trainer.args, "steps_per_generation", None):
-        remedy = _for_groups(trainer, workers)
-    else:
-        remedy = _for_batches(trainer, workers, batch, trial)
-    return f"a step can keep only {count} of {workers} workers busy. {remedy}"
-
-
-def for_slow_link(info: LoopInfo, step_seconds: float) -> str:
-    return (
-        f"sending a gradient takes {info.push_seconds:.1f} s, and this worker computes a whole "
-        f"step in {step_seconds:.1f} s. So more workers on such links gain nothing. Train fewer "
-        "weights, or raise gradient_accumulation_steps with the same batch size. Both change the "
-        "training"
-    )
+        return _for_groups(trainer, workers)
+    return _for_batches(trainer, workers, batch, trial)

@@ -1,15 +1,17 @@
 """Maps the batches of a step to the micro-batches of the loop, and says what each one pushes.
 
-A micro-batch is usually one batch. TRL's GRPO and RLOO generate for several batches at once, and
-compare the completions of one prompt, which are called a group. There a micro-batch is the fewest
-batches that hold whole groups, and its worker generates only those. If the loss connects the groups
-of a generation, a micro-batch is a whole generation.
+A micro-batch is some consecutive *units* of a step, whose gradients its worker adds in `.grad`. A
+unit is usually one batch. TRL's GRPO and RLOO generate for several batches at once, and compare the
+completions of one prompt, which are called a group. There a unit is the fewest batches that hold
+whole groups, and a worker generates for all units of its micro-batch at once. If the loss connects
+the groups of a generation, a unit is a whole generation.
 
 GRPO's default loss divides by the tokens of the whole generation, which no worker has. So each
 micro-batch is multiplied by its own tokens, and the sum is divided by the tokens of all.
 """
 
 import copy
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -22,6 +24,14 @@ from gradfold._trainer import batch_norm, checks
 _LOSSES_BY_TOKEN = ("cispo", "dapo", "vespo")
 _LOSSES_BY_ROW = ("dr_grpo", "grpo", "luspo", "sapo", None)  # RLOO has no loss_type
 _KNOWN_MODULES = ("trl.trainer.grpo_trainer", "trl.trainer.rloo_trainer")
+_USUAL_COUNT_MAX = 16  # enough for a few unequal workers. Each further one costs a push
+
+
+def split(units: int, count: int) -> list[range]:
+    """Returns `count` consecutive shares of nearly equal size, or fewer if one would be empty."""
+    count = min(count, units)
+    ends = [number * units // count for number in range(count + 1)]
+    return [range(begin, end) for begin, end in itertools.pairwise(ends)]
 
 
 def has_independent_groups(trainer: Any) -> bool:
@@ -42,51 +52,85 @@ def has_independent_groups(trainer: Any) -> bool:
 class Microbatches:
     """The micro-batches of a Trainer's steps.
 
+    Args:
+        count: None takes the usual number.
+
     Attributes:
         count: The number of micro-batches in a whole step.
+        count_max: The number of units in a whole step.
         batch_norm: The model's running statistics.
     """
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, count: int | None) -> None:
         args = trainer.args
         self._trainer = trainer
         self._generation: int = getattr(args, "steps_per_generation", None) or 1  # in batches
-        self._span = self._generation  # batches in a micro-batch
+        self._unit = self._generation  # in batches
         is_by_token = getattr(args, "loss_type", None) in _LOSSES_BY_TOKEN
         has_one_divisor = not is_by_token or self._generation == args.gradient_accumulation_steps
         if self._generation > 1 and has_one_divisor and has_independent_groups(trainer):
             rows = args.per_device_train_batch_size
-            self._span = math.lcm(rows, args.num_generations) // rows
-        self._is_weighted = is_by_token and self._span < self._generation
+            self._unit = math.lcm(rows, args.num_generations) // rows
+        self.count_max: int = args.gradient_accumulation_steps // self._unit
+        usual_units = math.ceil(self.count_max / _USUAL_COUNT_MAX)
+        self.count: int = count or math.ceil(self.count_max / usual_units)
+        if self.count > self.count_max:
+            raise checks.refusal(
+                f"a step can be divided into at most {self.count_max} micro-batches, not into "
+                f"{self.count}. Lower --microbatches, or raise gradient_accumulation_steps"
+            )
+        self._is_weighted = is_by_token and self._unit < self._generation and self.count > 1
         self._weight: float = 1.0  # of the last micro-batch
-        self.count: int = args.gradient_accumulation_steps // self._span
         self.batch_norm = batch_norm.Statistics(trainer.model)
 
-    def count_in(self, batches: Sequence[Any]) -> int:
-        """The last step of an epoch can be short."""
+    def shares(self, batches: Sequence[Any], count: int) -> list[range]:
+        """Returns the batches of at most `count` micro-batches. A step can be short."""
         if len(batches) % self._generation:
             raise checks.refusal("its data ends within a generation")
-        return len(batches) // self._span
+        shares = split(len(batches) // self._unit, count)
+        return [range(units.start * self._unit, units.stop * self._unit) for units in shares]
 
     def compute(
-        self, training_step: Callable[[Any], torch.Tensor], batches: Sequence[Any], index: int
+        self,
+        training_step: Callable[[Any], torch.Tensor],
+        batches: Sequence[Any],
+        share: range,
+        seed: Callable[[int], None],
     ) -> torch.Tensor:
-        """Returns the loss. A batch may be computed twice, so `training_step` gets a copy."""
+        """Adds the gradients of a share of the batches, and returns its loss.
+
+        `seed` gets the number of a batch, so that dropout does not depend on the shares.
+        """
+        losses = []
+        for _, in_generation in itertools.groupby(share, lambda number: number // self._generation):
+            first, *further = in_generation
+            seed(first)
+            losses.append(self._compute_part(training_step, batches, first, 1 + len(further)))
+        return torch.stack([loss.detach() for loss in losses]).sum(0)
+
+    def _compute_part(
+        self,
+        training_step: Callable[[Any], torch.Tensor],
+        batches: Sequence[Any],
+        first: int,
+        span: int,
+    ) -> torch.Tensor:
+        """Computes copies of `span` batches of one generation, because they may be needed again."""
         trainer, args = self._trainer, self._trainer.args
         trainer.current_gradient_accumulation_steps = len(batches)
         if self._generation == 1:
-            return training_step(copy.deepcopy(batches[index]))
+            return training_step(copy.deepcopy(batches[first]))
         # Each batch from TRL's data loader has the rows of its whole generation.
-        first, size = index * self._span, args.per_device_train_batch_size
+        size = args.per_device_train_batch_size
         rows = copy.deepcopy(batches[first])
-        if self._span < self._generation:
-            rows = rows[first % self._generation * size :][: self._span * size]
+        if span < self._generation:
+            rows = rows[first % self._generation * size :][: span * size]
         if self._is_weighted:
-            trainer.current_gradient_accumulation_steps = self._span
+            trainer.current_gradient_accumulation_steps = span
         vars(trainer).update({patches.TRL_BATCH_COUNT: 0, patches.TRL_GENERATED: []})
-        args.steps_per_generation = self._span
+        args.steps_per_generation = span
         try:
-            loss: torch.Tensor = torch.stack([training_step(rows) for _ in range(self._span)]).sum()
+            loss: torch.Tensor = torch.stack([training_step(rows) for _ in range(span)]).sum()
         finally:
             args.steps_per_generation = self._generation
         if not self._is_weighted:
@@ -94,7 +138,7 @@ class Microbatches:
         tokens = float(getattr(trainer, patches.TRL_GENERATED)[0]["num_items_in_batch"])
         # The constant keeps the sum within the range of float16.
         self._weight = tokens / (args.generation_batch_size * (args.max_completion_length or 1))
-        self._scale_gradients(self._weight)
+        self._scale_gradients(self._weight)  # a weighted micro-batch has only this one part
         return loss.mul(self._weight)
 
     def _scale_gradients(self, factor: float) -> None:

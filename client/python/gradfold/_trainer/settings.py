@@ -63,10 +63,15 @@ def _describe_dataset(dataset: Any) -> Any:
     return f"{len(dataset)} rows, checksum {hasher.hexdigest()}"
 
 
-def of_optimizer(optimizer: Any) -> dict[str, Any]:
-    """Returns the numbers of the first call, because steps and checkpoints change them."""
+def unwrapped(optimizer: Any) -> Any:
     while hasattr(optimizer, "optimizer"):  # Accelerate wraps it in each train()
         optimizer = optimizer.optimizer
+    return optimizer
+
+
+def of_optimizer(optimizer: Any) -> dict[str, Any]:
+    """Returns the numbers of the first call, because steps and checkpoints change them."""
+    optimizer = unwrapped(optimizer)
     settings: dict[str, Any] = {}
     for number, group in enumerate(optimizer.param_groups):
         numbers = {

@@ -135,11 +135,13 @@ class Log:
                 table.clear()
                 table.update(kept[name])
 
-    def add_step(self, loss: float, metrics: Mapping[str, float], batches: int) -> None:
-        """`metrics` are the means of those that `diverted()` has given for the batches."""
-        self.losses.append(loss)
-        self.loss_sum += loss
-        self.steps += 1
+    def add_steps(
+        self, steps: int, loss: float, metrics: Mapping[str, float], batches: int
+    ) -> None:
+        """`metrics` are the means of those that `diverted()` has given for `batches` blocks."""
+        self.losses.extend([loss] * steps)
+        self.loss_sum += loss * steps
+        self.steps += steps
         tokens = self._tokens()
         for name in tokens:
             tokens[name] += round(metrics.get(name, 0) * batches)

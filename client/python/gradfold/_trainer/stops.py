@@ -56,10 +56,16 @@ class Stops:
             control = self._call_original(event, args, state, control, **kwargs)
         finally:
             handler.callbacks, self._caller = callbacks, outer
-        self._take_flags(control)
         if event in _WITHIN_STEP:
-            control.should_training_stop = control.should_epoch_stop = False
+            self.hold_back(control)
+        else:
+            self._take_flags(control)
         return control
+
+    def hold_back(self, control: Any) -> None:
+        """Notes new stops, but lets the Trainer complete the job's step."""
+        self._take_flags(control)
+        control.should_training_stop = control.should_epoch_stop = False
 
     def _each(self, callbacks: list[Any], event: str, control: Any) -> Iterator[Any]:
         self._handler.callbacks = callbacks  # a callback may add another one, or cause an event

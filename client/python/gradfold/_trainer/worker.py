@@ -10,6 +10,8 @@
    Where their roundings differ, the loop's next checkpoint decides.
 4. The last line of the log ends the job, with the best model if that is wanted.
 
+With local steps, a step of the job is a round of the Trainer's steps: see rounds.py.
+
 Seeds follow the work: there is one for each batch that is read or computed, and for each update.
 
 What can go wrong:
@@ -41,16 +43,16 @@ from gradfold._trainer import (
     data,
     microbatches,
     outputs,
+    rounds,
     settings,
     state,
     stops,
 )
+from gradfold._util import env
 
 _CHECK_EVERY = 4  # steps between two checks of the arrays outside of the state
 _EARLY_STEPS = 3  # check 2 follows each of these. With a warm-up, the first update changes nothing
 _SKIPPING_SECONDS = 10  # between two progress messages
-_PUSH_SECONDS_MIN = 0.5  # a busy machine can delay any push for so long
-_SLOW_STEPS = 4  # in a row, before the warning about a slow link
 _HOOKS = (
     *("get_batch_samples", "training_step", "log", "_save_checkpoint", "_load_best_model"),
     *("_init_training_state", "_load_optimizer_and_scheduler", "_run_epoch"),
@@ -67,6 +69,21 @@ class Options:
     """The options of make_elastic(). None takes the environment's value."""
 
     non_finite: str | None = None
+    microbatches: int | None = None
+    local_steps: int | None = None
+
+    def with_environment(self) -> "Options":
+        return Options(
+            non_finite=self.non_finite or os.environ.get(env.NON_FINITE) or None,
+            microbatches=self.microbatches or env.count(env.MICROBATCHES),
+            local_steps=self.local_steps or env.count(env.LOCAL_STEPS),
+        )
+
+
+def _finite_or_zero(loss: Any) -> float:
+    """As the Trainer's logging_nan_inf_filter."""
+    number = float(loss)
+    return number if math.isfinite(number) else 0.0
 
 
 class Worker:
@@ -78,7 +95,7 @@ class Worker:
 
     def __init__(self, trainer: Any, client: Client, job: str, options: Options) -> None:
         self._trainer, self._client, self._job = trainer, client, job
-        self._options = options
+        self._options = options.with_environment()
         self._original = {name: getattr(trainer, name) for name in _HOOKS}
         self._progress, self._log = state.Progress(trainer), state.Log(trainer)
         self._base_model = base_model.BaseModel(trainer, job)
@@ -86,7 +103,7 @@ class Worker:
         self._loop: ElasticLoop | None = None
         self._steps: Iterator[int] = iter(())
         self._said: set[str] = set()
-        self._slow_steps = 0
+        self._rounds: rounds.Rounds | None = None  # None: the job has no local steps
         self.has_finished = False
 
         # Reading
@@ -160,11 +177,14 @@ class Worker:
                 hooks.enter_context(module.register_forward_hook(note_computing))
             batches, items = self._prepare(0, copy.deepcopy(raw), count, device)
 
+        units = self._microbatches.shares(batches, self._microbatches.count_max)
+
         def compute(index: int) -> list[Any]:
-            loss, _ = self._compute(self._trainer.model_wrapped, 0, batches, index, items)
+            with self._log.diverted():
+                loss = self._compute(self._trainer.model_wrapped, 0, batches, units[index], items)
             return [loss, *self._take_gradients().values()]
 
-        checks.check_determinism(self._trainer, self._microbatches.count_in(batches), compute)
+        checks.check_determinism(self._trainer, len(units), compute)
         self._microbatches.batch_norm.check(lambda: compute(0))
         self._outside.check_batches()
 
@@ -194,15 +214,71 @@ class Worker:
         self._set_training_mode()
         return best
 
+    def _plan_rounds(self, length: int) -> rounds.Rounds:
+        trainer, options = self._trainer, self._options
+        planned = rounds.Rounds(trainer, length, options.microbatches, len(self._reader.first_step))
+        if options.non_finite == "propagate":
+            raise TypeError(
+                "cannot make local steps with non_finite='propagate': a NaN would reach the weights"
+            )
+        log_line(
+            f"{planned.replicas} replicas make {length} local steps in each round. Callbacks run "
+            "once in a round, so logs, evaluations, saves and SIGTERM wait for its end"
+        )
+        if trainer.state.global_step > 0:
+            trainer.optimizer.state.clear()
+            log_line(
+                "local steps have their own moments of Adam, which a Trainer's checkpoint lacks. "
+                "If the job is new, they begin at zero",
+                is_warning=True,
+            )
+        return planned
+
+    def _open_loop(self, same: dict[str, Any]) -> None:
+        trainer = self._trainer
+        self._first_step, count = trainer.state.global_step, trainer.state.max_steps
+        options: dict[str, Any] = {
+            "like": {
+                "gradients": self._weights,
+                "statistics": self._microbatches.take_statistics(),
+            },
+            "microbatches": self._microbatches.count,
+            "reduction": "sum",
+        }
+        if self._rounds:
+            self._state["local steps"] = self._rounds.local_steps
+            self._first_step = self._rounds.number_of(self._first_step)
+            count = self._rounds.number_of(count - 1) + 1
+            options = {
+                "like": self._rounds.local_steps.like,
+                "microbatches": self._rounds.replicas,
+                "local_steps": self._rounds.length,
+            }
+        self._loop = ElasticLoop(
+            self._client,
+            self._job,
+            self._state,
+            first_step=self._first_step,
+            settings=same,
+            metrics=True,
+            uncompared=["base model", "log"],
+            repeat_steps=False,
+            non_finite="propagate" if trainer.accelerator.scaler else self._options.non_finite,
+            **options,
+        )
+        self._steps = self._loop.steps(count)
+
     def _join(self) -> None:
         trainer = self._trainer
         parameters = trainer.model.named_parameters()
         self._weights = {name: weight for name, weight in parameters if weight.requires_grad}
         checks.check_trained_weights(trainer, self._weights.values())
-        self._microbatches = microbatches.Microbatches(trainer)
-        self._tensors = self._weights | self._microbatches.batch_norm.buffers
         self._reader = reader = data.Reader(trainer, trainer.callback_handler.train_dataloader)
         self._cleanup.callback(reader.close)
+        if (local_steps := self._options.local_steps or 1) > 1:
+            self._rounds = self._plan_rounds(local_steps)
+        self._microbatches = microbatches.Microbatches(trainer, self._options.microbatches)
+        self._tensors = self._weights | self._microbatches.batch_norm.buffers
         same = settings.of_trainer(trainer) | reader.settings
         if self._microbatches.batch_norm.buffers:  # a second forward pass updates them again
             names = "activation_checkpointing", "gradient_checkpointing"
@@ -221,22 +297,7 @@ class Worker:
         }
         if trainer.args.load_best_model_at_end:  # a worker that joins lacks the files of that step
             self._state["best"] = self._first_best_weights()
-        self._loop = ElasticLoop(
-            self._client,
-            self._job,
-            self._state,
-            {"gradients": self._weights, "statistics": self._microbatches.take_statistics()},
-            self._microbatches.count,
-            first_step=trainer.state.global_step,
-            settings=same,
-            reduction="sum",
-            metrics=True,
-            uncompared=["base model", "log"],
-            repeat_steps=False,
-            non_finite="propagate" if trainer.accelerator.scaler else self._options.non_finite,
-        )
-        self._first_step = trainer.state.global_step
-        self._steps = self._loop.steps(trainer.state.max_steps)
+        self._open_loop(same)
 
     # -- Reading the batches -----------------------------------------------------------------------
 
@@ -386,6 +447,8 @@ class Worker:
         progress.batches -= math.ceil(self._reader.batches / whole) * whole
 
     def get_batch_samples(self, iterator: Iterator[Any], count: int, device: torch.device) -> Any:
+        if self._rounds and self._rounds.has_further_step:
+            return self._give_batches(self._rounds.next_batches(), count, device)
         progress, control = self._progress, self._trainer.control
         batches, checksum = self._reader.batches, self._reader.checksum
         raw, self._batches = self._reader.read(iterator, count), ()
@@ -403,7 +466,13 @@ class Worker:
             return [], None
         self._check_data(batches, checksum if batches > 0 else None)
         self._is_step_waiting = False
-        self._batches, items = self._prepare(self._job_step, raw, count, device)
+        if self._rounds:
+            self._rounds.begin(raw, batches, functools.partial(self._reader.read, iterator))
+            raw = self._rounds.next_batches()
+        return self._give_batches(raw, count, device)
+
+    def _give_batches(self, raw: list[Any], count: int, device: torch.device) -> Any:
+        self._batches, items = self._prepare(self._trainer.state.global_step, raw, count, device)
         # transformers 5.6 finds an epoch's short last step by its count of the epoch's batches,
         # which lacks the skipped ones, and it misses that of a stream. A whole step always works.
         whole = self._trainer.args.gradient_accumulation_steps
@@ -414,15 +483,21 @@ class Worker:
     # -- Computing the gradients -------------------------------------------------------------------
 
     def _compute(
-        self, model: Any, step: int, batches: Sequence[Any], index: int, items: Any
-    ) -> tuple[torch.Tensor, dict[str, float]]:
-        """Returns the loss and the metrics of a micro-batch."""
-        self._seed("batch", step, index)
-        with self._log.diverted() as metrics:
-            loss = self._microbatches.compute(
-                lambda batch: self._original["training_step"](model, batch, items), batches, index
-            )
-        return loss.detach(), metrics
+        self,
+        model: Any,
+        step: int,
+        batches: Sequence[Any],
+        share: range,
+        items: Any,
+        first: int = 0,
+    ) -> torch.Tensor:
+        """Adds the gradients of a share, and returns its loss. `first` numbers `batches[0]`."""
+        return self._microbatches.compute(
+            lambda batch: self._original["training_step"](model, batch, items),
+            batches,
+            share,
+            lambda number: self._seed("batch", step, first + number),
+        )
 
     def _take_gradients(self) -> dict[str, Any]:
         gradients = {name: weight.grad for name, weight in self._weights.items()}
@@ -436,25 +511,59 @@ class Worker:
         try:
             with self._log.diverted():
                 batches, items = self._prepare(seed, copy.deepcopy(raw), len(raw), device)
-            losses = [self._compute(model, seed, batches, i, items)[0] for i in range(len(raw))]
+                loss = self._compute(model, seed, batches, range(len(raw)), items)
         finally:
             gradients = self._take_gradients()
             self._microbatches.batch_norm.take_change()
-        return [sum(losses), *gradients.values()]
+        return [loss, *gradients.values()]
 
     def _advise(self, loop: ElasticLoop) -> None:
-        info, count = loop.info, self._microbatches.count
-        workers = max(info.workers, 2)  # the first worker says it before a second one is started
-        if workers > count and "workers" not in self._said:
-            text = advice.for_idle_workers(
-                self._trainer, count, workers, self._batches[0], self._try_step
+        count = self._rounds.replicas if self._rounds else self._microbatches.count
+        workers = max(loop.info.workers, 2)  # the first worker says it before a second one starts
+        if workers <= count or "workers" in self._said:
+            return
+        if workers <= self._microbatches.count_max:
+            remedy = "Raise --microbatches in a new job"
+        else:
+            remedy = advice.for_too_few_batches(
+                self._trainer, workers, self._batches[0], self._try_step
             )
-            self._warn_once("workers", text)
-        step_seconds = info.microbatch_seconds * count
-        is_slow = info.push_seconds > max(step_seconds / 2, _PUSH_SECONDS_MIN)
-        self._slow_steps = self._slow_steps + 1 if is_slow else 0
-        if self._slow_steps == _SLOW_STEPS:
-            self._warn_once("link", advice.for_slow_link(info, step_seconds))
+        self._warn_once(
+            "workers", f"a step can keep only {count} of {workers} workers busy. {remedy}"
+        )
+
+    def _note_reporter(self, loop: ElasticLoop) -> None:
+        self._files.set_reporter(loop.info.is_reporter)
+        self._reporters.update(loop.info.is_reporter, self._job, self._progress.run_id)
+
+    def _run_round(self, model: Any, current: rounds.Rounds) -> None:
+        loop = self._loop
+        assert loop is not None
+
+        def compute(step: int, raw: list[Any], share: range) -> torch.Tensor:
+            """The share is a step by itself, so the Trainer divides by its tokens."""
+            own = copy.deepcopy(raw[share.start : share.stop])
+            batches, items = self._prepare(step, own, len(own), self._trainer.args.device)
+            return self._compute(model, step, batches, range(len(own)), items, share.start)
+
+        for index in loop.microbatches():
+            if index >= current.busy_replicas:
+                loop.push(index, None, weight=0)
+                continue
+            with self._log.diverted() as metrics:
+                result, loss, norm = current.run_replica(model, index, compute)
+            metrics[rounds.GRAD_NORM] = _finite_or_zero(norm)
+            loop.push(index, result, _finite_or_zero(loss), metrics=metrics)
+            del result  # the next replica needs the memory
+        if (mean_loss := loop.loss()) is not None:
+            self._advise(loop)
+        mean = loop.mean()
+        self._is_lost = self._is_muted = mean_loss is None
+        if mean_loss is not None:
+            current.local_steps.update(mean, current.n_steps, step_scheduler=False)
+            current.grad_norm = loop.metrics()[rounds.GRAD_NORM]
+            self._log.add_steps(current.n_steps, mean_loss, loop.metrics(), current.busy_replicas)
+            self._note_reporter(loop)
 
     def _run_step(self, model: Any, items: Any) -> None:
         trainer, loop, step, batches = self._trainer, self._loop, self._job_step, self._batches
@@ -464,20 +573,19 @@ class Worker:
                 f"it has made {trainer.state.global_step} updates where the job has made {step}. "
                 "So it has its own way to count steps"
             )
-        count = self._microbatches.count_in(batches)
+        shares = self._microbatches.shares(batches, self._microbatches.count)
         self._microbatches.batch_norm.begin_step()
         for index in loop.microbatches():
-            if index >= count:
+            if index >= len(shares):
                 loop.push(index, None)
                 continue
-            loss, metrics = self._compute(model, step, batches, index, items)
-            number = float(loss)
-            finite = number if math.isfinite(number) else 0.0  # as logging_nan_inf_filter
+            with self._log.diverted() as metrics:
+                loss = self._compute(model, step, batches, shares[index], items)
             statistics = self._microbatches.take_statistics(index)
             loop.push(
                 index,
                 {"gradients": self._take_gradients(), "statistics": statistics},
-                finite,
+                _finite_or_zero(loss),
                 metrics=metrics,
             )
         if (total := loop.loss()) is not None:
@@ -490,15 +598,22 @@ class Worker:
         self._is_lost = self._is_muted = total is None
         if total is not None:
             total = self._microbatches.end_step(sums["statistics"], total)
-            self._log.add_step(total, loop.metrics(), count)
-            self._files.set_reporter(loop.info.is_reporter)
-            self._reporters.update(loop.info.is_reporter, self._job, self._progress.run_id)
-        self._seed("update", step)
+            self._log.add_steps(1, total, loop.metrics(), len(shares))
+            self._note_reporter(loop)
+
+    def _begin_training_steps(self, model: Any, items: Any) -> None:
+        if self._rounds is None:
+            self._run_step(model, items)
+        elif self._rounds.is_at_first_step:
+            self._run_round(model, self._rounds)
+        else:
+            self._rounds.check_count()
+        self._seed("update", self._job_step)
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
         trainer = self._trainer
         if self._calls == 0:
-            self._run_step(model, num_items_in_batch)
+            self._begin_training_steps(model, num_items_in_batch)
             self._counts = trainer.current_flos, trainer.state.num_input_tokens_seen
         if self._calls == self._padding:  # the Trainer has counted the padding, too
             trainer.current_flos, trainer.state.num_input_tokens_seen = self._counts
@@ -517,11 +632,30 @@ class Worker:
         if self._is_muted:
             control.should_log = control.should_evaluate = control.should_save = False
             return control
-        control = self._stops.call_event(event, args, state, control, **kwargs)
+        if self._rounds:
+            control = self._call_event_of_round(self._rounds, event, args, state, control, **kwargs)
+        else:
+            control = self._stops.call_event(event, args, state, control, **kwargs)
         if event in ("on_step_end", "on_epoch_end") and control.should_evaluate:
             self._check_steps()
             self._has_evaluated = True
             self._seed("evaluation", self._job_step)
+        return control
+
+    def _call_event_of_round(
+        self, current: rounds.Rounds, event: str, args: Any, state: Any, control: Any, **kwargs: Any
+    ) -> Any:
+        if current.hides(event):
+            if event == "on_step_end":
+                current.note_wishes(args, state)
+            control.should_log = control.should_evaluate = control.should_save = False
+            self._stops.hold_back(control)
+            return control
+        if event == "on_step_end":
+            current.grant_wishes(control)
+        rates = current.rates()
+        control = self._stops.call_event(event, args, state, control, **kwargs)
+        current.check_rates(rates, event)
         return control
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
@@ -601,4 +735,6 @@ class Worker:
             return
         if "loss" in logs and "learning_rate" in logs and (losses := self._log.losses):
             logs["loss"], self._log.losses = sum(losses) / len(losses), []
+        if self._rounds and rounds.GRAD_NORM in logs:  # the Trainer has seen no gradient
+            logs[rounds.GRAD_NORM] = self._rounds.grad_norm
         self._original["log"](logs, *args, **kwargs)

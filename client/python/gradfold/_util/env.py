@@ -1,5 +1,7 @@
 """The environment variables that the package reads. docs/reference/commands.md explains them."""
 
+import os
+
 COMPRESSION = "GRADFOLD_COMPRESSION"
 JOB = "GRADFOLD_JOB"
 LIBRARY = "GRADFOLD_LIBRARY"
@@ -20,3 +22,15 @@ CREDENTIALS = (
 CHECKPOINT_DIR = "GRADFOLD_CHECKPOINT_DIR"
 NON_FINITE = "GRADFOLD_NON_FINITE"
 ROUNDING = "GRADFOLD_ROUNDING"
+MICROBATCHES = "GRADFOLD_MICROBATCHES"
+LOCAL_STEPS = "GRADFOLD_LOCAL_STEPS"
+
+
+def count(name: str) -> int | None:
+    """Returns None if the variable is unset or empty. Raises ValueError unless it is at least 1."""
+    text = os.environ.get(name)
+    if not text:
+        return None
+    if not text.isdecimal() or int(text) < 1:
+        raise ValueError(f"{name} is '{text}', but must be a whole number of at least 1")
+    return int(text)

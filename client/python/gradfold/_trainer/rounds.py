@@ -1,0 +1,191 @@
+"""Local steps of a Trainer: one step of the job is a round of the script's steps.
+
+1. At a round's first step, the worker reads the batches of all its steps.
+2. Each replica makes these steps with its share of each step's batches. Then all workers apply the
+   mean change. gradfold/local_steps.py does the arithmetic.
+3. The Trainer goes through the steps without gradients. So it counts them, their tokens and their
+   schedule as always. Callbacks see only the beginning of the first step and the end of the last.
+"""
+
+import copy
+import math
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from transformers import TrainerCallback, TrainerControl
+from transformers.trainer_callback import DefaultFlowCallback
+from transformers.trainer_utils import has_length
+
+from gradfold._trainer import batch_norm, checks, microbatches, settings
+from gradfold.local_steps import LocalSteps
+
+_USUAL_REPLICAS = 4
+_GRADIENT_EVENTS = ("on_pre_optimizer_step", "on_optimizer_step")
+_END_EVENTS = ("on_substep_end", *_GRADIENT_EVENTS, "on_step_end")
+_WISHES = ("should_log", "should_evaluate", "should_save")
+
+GRAD_NORM = "grad_norm"  # the name in the Trainer's log, and of the metric
+
+# Computes a replica's share of a step into the gradients, and returns the loss. The arguments are
+# the script's step, that step's batches, and the share.
+ComputeShare = Callable[[int, list[Any], range], torch.Tensor]
+
+
+def _refusal(reason: str) -> TypeError:
+    return TypeError(f"cannot make local steps: {reason}. Run the script without them")
+
+
+def _objections(trainer: Any, replicas: int, first_batches: int) -> Iterator[str]:
+    accumulation = trainer.args.gradient_accumulation_steps
+    if hasattr(trainer.args, "steps_per_generation"):
+        yield "in GRPO and RLOO, each replica would generate with a different policy"
+    if trainer.accelerator.scaler is not None:
+        yield "the loss scale of fp16 would differ between the replicas, which bf16 avoids"
+    if batch_norm.Statistics(trainer.model).buffers:
+        yield "the running statistics of BatchNorm would differ between the replicas"
+    for callback in trainer.callback_handler.callbacks:
+        for event in _GRADIENT_EVENTS:
+            if getattr(type(callback), event, None) not in (None, getattr(TrainerCallback, event)):
+                yield f"{type(callback).__name__}.{event}() would see no gradients"
+    if min(accumulation, first_batches) < replicas or accumulation % replicas:
+        raise TypeError(
+            f"cannot make local steps: {replicas} replicas cannot have equal shares of a step's "
+            f"{min(accumulation, first_batches)} batches. Make gradient_accumulation_steps a "
+            f"multiple of {replicas}, or set the number of replicas with --microbatches"
+        )
+
+
+class Rounds:
+    """The rounds of a Trainer, and its place in the current one.
+
+    Args:
+        length: The steps of a whole round.
+        replicas: None takes the usual number.
+        first_batches: The number of batches in the first step.
+
+    Attributes:
+        local_steps: Belongs to the job's state.
+        grad_norm: The mean of the last round's local steps.
+    """
+
+    def __init__(self, trainer: Any, length: int, replicas: int | None, first_batches: int) -> None:
+        self._trainer = trainer
+        self.length = length
+        self.replicas = replicas or _USUAL_REPLICAS
+        for objection in _objections(trainer, self.replicas, first_batches):
+            raise _refusal(objection)
+        self.local_steps = LocalSteps(settings.unwrapped(trainer.optimizer), trainer.lr_scheduler)
+        self.grad_norm: float | None = None
+        loader = trainer.callback_handler.train_dataloader
+        self._epoch_batches: float = len(loader) if has_length(loader) else math.inf
+        self._steps: list[list[Any]] = []  # the batches of each step of the round
+        self._given_steps = 0  # that the Trainer has got
+        self._first_step = 0  # the Trainer's global_step at the round's beginning
+        self._wishes = TrainerControl()
+
+    def number_of(self, step: int) -> int:
+        """Returns the round that has a step of the script.
+
+        The epochs of a stream are of unknown length, so it may need up to one round for each step.
+        """
+        if math.isinf(self._epoch_batches):
+            return step
+        steps: int = math.ceil(self._epoch_batches / self._trainer.args.gradient_accumulation_steps)
+        epoch, position = divmod(step, steps)
+        return epoch * math.ceil(steps / self.length) + position // self.length
+
+    # -- Reading -----------------------------------------------------------------------------------
+
+    def begin(self, first: list[Any], position: int, read: Callable[[int], list[Any]]) -> None:
+        """`first` has the batches of the round's first step, which `position` batches precede."""
+        state, whole = self._trainer.state, self._trainer.args.gradient_accumulation_steps
+        length = self.length - position // whole % self.length
+        length = min(length, state.max_steps - state.global_step)
+        self._steps, self._given_steps, self._first_step = [first], 0, state.global_step
+        self._wishes = TrainerControl()
+        while len(self._steps) < length:
+            position += len(self._steps[-1])
+            batches = read(int(min(whole, self._epoch_batches - position)))
+            if not batches:
+                break
+            self._steps.append(batches)
+
+    @property
+    def n_steps(self) -> int:
+        return len(self._steps)
+
+    @property
+    def is_at_first_step(self) -> bool:
+        return self._given_steps == 1
+
+    @property
+    def has_further_step(self) -> bool:
+        return self._given_steps < len(self._steps)
+
+    def next_batches(self) -> list[Any]:
+        """Returns a copy, because the Trainer may change batches that a replica still needs."""
+        self._given_steps += 1
+        return copy.deepcopy(self._steps[self._given_steps - 1])
+
+    # -- Computing ---------------------------------------------------------------------------------
+
+    @property
+    def busy_replicas(self) -> int:
+        """Only an epoch's last step can have fewer batches than there are replicas."""
+        return min(self.replicas, len(self._steps[0]))
+
+    def _clip(self, model: Any) -> torch.Tensor:
+        trainer = self._trainer
+        norm = trainer._clip_grad_norm(model) if trainer.args.max_grad_norm > 0 else None
+        return torch.as_tensor(trainer._get_grad_norm(model, grad_norm=norm))
+
+    def run_replica(
+        self, model: Any, index: int, compute: ComputeShare
+    ) -> tuple[Any, float, float]:
+        """Returns what the replica pushes, its mean loss, and the mean norm of its gradients."""
+        state = self._trainer.state
+        losses, norms = [], []
+        try:
+            with self.local_steps.replica() as replica:
+                for step, batches in enumerate(self._steps, self._first_step):
+                    state.global_step = step  # a loss may have a schedule of its own
+                    shares = microbatches.split(len(batches), self.replicas)
+                    if index < len(shares):
+                        losses.append(compute(step, batches, shares[index]))
+                        norms.append(self._clip(model))
+                    replica.step()
+        finally:
+            state.global_step = self._first_step
+        return replica.result, float(sum(losses)) / len(losses), float(sum(norms)) / len(norms)
+
+    # -- Callbacks ---------------------------------------------------------------------------------
+
+    def hides(self, event: str) -> bool:
+        if event == "on_step_begin":
+            return not self.is_at_first_step
+        return event in _END_EVENTS and self.has_further_step
+
+    def note_wishes(self, args: Any, state: Any) -> None:
+        """At the hidden end of a step: a log, an evaluation or a save may be due."""
+        for callback in self._trainer.callback_handler.callbacks:
+            if isinstance(callback, DefaultFlowCallback):
+                callback.on_step_end(args, state, self._wishes)
+
+    def grant_wishes(self, control: Any) -> None:
+        for wish in _WISHES:
+            setattr(control, wish, getattr(control, wish) or getattr(self._wishes, wish))
+
+    def rates(self) -> list[float]:
+        return [float(group["lr"]) for group in self._trainer.optimizer.param_groups]
+
+    def check_rates(self, before: list[float], event: str) -> None:
+        if event.startswith("on_step_") and self.rates() != before:
+            raise _refusal(
+                f"a callback sets the learning rate in {event}(), and would do so only once in a "
+                "round"
+            )
+
+    def check_count(self) -> None:
+        if self._trainer.state.global_step != self._first_step + self._given_steps - 1:
+            raise checks.refusal("it has its own way to count steps")

@@ -1,0 +1,109 @@
+#include "base/remedies.h"
+
+#include <stdio.h>
+#include <string.h>
+#include <sys/param.h>
+
+#define GAIN_MIN 0.2 /* the estimates are too rough for less */
+/* From the measurements in docs/slow-links.md. */
+#define ROUNDED_SHARE       0.25
+#define ROUNDING_S_FOR_BYTE 2e-9
+#define EXCHANGE_SHARE_MAX  0.25 /* of a round's computing; further local steps gain little */
+
+enum {
+    ROUNDED_BYTES_MIN = 64 << 10, /* a smaller exchange takes its time for round trips */
+    MICROBATCHES_MIN = 4,         /* so that further workers can join */
+    LOCAL_STEPS_MIN = 8,
+    LOCAL_STEPS_MAX = 32 /* more have not been tried */
+};
+
+/* The time that each worker spends on its share of the micro-batches. */
+static double for_share(const struct step_costs *costs, uint32_t microbatches, double seconds)
+{
+    return seconds * howmany(microbatches, costs->workers);
+}
+
+/* A step that all workers share. The real one is shorter if the job leaves out slow links. */
+static double shared_step_s(const struct step_costs *costs)
+{
+    const double own_s =
+        for_share(costs, costs->microbatches, costs->microbatch_s + costs->adding_s);
+    return MAX(costs->step_s, own_s + costs->exchange_s + costs->update_s);
+}
+
+static double step_with_rounding_s(const struct step_costs *costs)
+{
+    if (costs->is_rounded || costs->gradient_bytes < ROUNDED_BYTES_MIN)
+        return costs->step_s;
+    return shared_step_s(costs) - (1 - ROUNDED_SHARE) * costs->exchange_s +
+           ROUNDING_S_FOR_BYTE * (double)costs->gradient_bytes;
+}
+
+static double step_with_microbatches_s(const struct step_costs *costs, uint32_t microbatches)
+{
+    if (microbatches >= costs->microbatches)
+        return costs->step_s;
+    return shared_step_s(costs) - for_share(costs, costs->microbatches, costs->adding_s) +
+           for_share(costs, microbatches, costs->adding_s);
+}
+
+/* Sets *local_steps to the fewest that make the exchange small. */
+static double step_with_local_steps_s(const struct step_costs *costs, uint32_t *local_steps)
+{
+    const uint32_t present = MAX(costs->local_steps, 1);
+    const double computing_s = for_share(costs, costs->microbatches, costs->microbatch_s);
+    const double once_s =
+        costs->exchange_s + for_share(costs, costs->microbatches, costs->adding_s);
+    *local_steps = LOCAL_STEPS_MIN;
+    if (costs->workers == 1 || present >= LOCAL_STEPS_MAX)
+        return costs->step_s;
+    while (*local_steps < LOCAL_STEPS_MAX &&
+           once_s * present / *local_steps > EXCHANGE_SHARE_MAX * computing_s)
+        *local_steps *= 2;
+    return shared_step_s(costs) - once_s + once_s * present / *local_steps;
+}
+
+static double step_alone_s(const struct step_costs *costs)
+{
+    if (costs->workers == 1)
+        return costs->step_s;
+    return costs->microbatches * costs->microbatch_s + costs->update_s;
+}
+
+/* Returns the seconds that the remedy saves, or 0 if it is not worth a sentence. */
+static double add_sentence(char text[static REMEDIES_TEXT_MAX], const char *remedy,
+                           const char *price, double step_s, double new_step_s)
+{
+    const double saved_s = step_s - new_step_s;
+    const size_t length = strlen(text);
+    if (saved_s < GAIN_MIN * step_s)
+        return 0;
+    snprintf(text + length, REMEDIES_TEXT_MAX - length,
+             " %s would save about %.0f%% of the time%s.", remedy, 100 * saved_s / step_s, price);
+    return saved_s;
+}
+
+double remedies_describe(const struct step_costs *costs, char text[static REMEDIES_TEXT_MAX])
+{
+    const double step_s = costs->step_s;
+    const uint32_t microbatches = MAX(costs->workers, MICROBATCHES_MIN);
+    char remedy[64];
+    uint32_t local_steps;
+    double saved_s[4];
+    text[0] = '\0';
+    if (step_s <= 0 || costs->microbatch_s <= 0 || costs->workers == 0)
+        return 0;
+    saved_s[0] = add_sentence(text, "A new job with --rounding fine", "", step_s,
+                              step_with_rounding_s(costs));
+
+    snprintf(remedy, sizeof remedy, "A new job with --microbatches %u", microbatches);
+    saved_s[1] =
+        add_sentence(text, remedy, "", step_s, step_with_microbatches_s(costs, microbatches));
+
+    const double local_s = step_with_local_steps_s(costs, &local_steps);
+    snprintf(remedy, sizeof remedy, "A new job with --local-steps %u", local_steps);
+    saved_s[2] = add_sentence(text, remedy, ", but learn less in each step", step_s, local_s);
+
+    saved_s[3] = add_sentence(text, "One machine alone", "", step_s, step_alone_s(costs));
+    return MAX(MAX(saved_s[0], saved_s[1]), MAX(saved_s[2], saved_s[3]));
+}
