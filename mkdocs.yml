@@ -50,6 +50,7 @@ nav:
       - recipes.md
       - trainer.md
       - machines.md
+      - slow-links.md
       - torch-distributed.md
   - Operate:
       - deploy.md

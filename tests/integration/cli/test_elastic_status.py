@@ -116,7 +116,7 @@ class ElasticStatus(Case):
             (12, [6, 0, 0, 0, 1], "computing", "1 more worker like .* by about 29%"),
             (4, [2, 0, 0, 0, 1], "computing", "2 more workers like"),
             (1, [1, 0, 0, 0, 0], "microbatches", "too few micro-batches, 1 for 2 workers"),
-            (12, [6, 4, 0, 0, 0], "network", "40% of a step sending.*rounding="),
+            (12, [6, 4, 0, 0, 0], "network", "40% of a step sending"),
             (4, [2, 0, 18, 0, 0], "waiting", "90% of a step waiting"),
             (4, [2, 0, 0, 18, 0], "checkpoint", "checkpoints are the limit"),
             (4, [2, 0, 0, 0, 18], "update", "the update is the limit"),
@@ -134,6 +134,28 @@ class ElasticStatus(Case):
             self.assertIn(
                 f'{self.job}",worker="a_b",number="3",phase="update"}} {seconds[4]}.', metrics
             )
+
+    def test_settings_that_would_help_are_named_with_their_gain(self):
+        # Two workers share 16 micro-batches of 0.25 s, so a step computes for 2 s.
+        for adding_s, sending_s, local_steps, expected in (
+            (0, 0.1, 0, {}),
+            (0, 1, 0, {"--rounding fine": 25, "--local-steps 8": 29}),
+            (0, 8, 0, {"--rounding fine": 60, "--local-steps 16": 75, "alone": 60}),
+            (0, 2, 8, {"--rounding fine": 37, "--local-steps 32": 38}),
+            (0, 2, 32, {"--rounding fine": 37}),
+            (1, 0, 0, {"--microbatches 4": 60, "--local-steps 16": 75, "alone": 60}),
+        ):
+            training = self.start(microbatches=16)
+            training.train(2)
+            self.until_status("no workers for ")
+            seconds = [2 + 8 * adding_s, sending_s, 0, 0, 0]
+            times = {"microbatch_us": 250_000, "program_us": 250_000, "adding_us": adding_s * 10**6}
+            times |= {"phase_us": [int(s * 10**6) for s in seconds], "local_steps": local_steps}
+            for _ in range(2):
+                training.claim(training.connect(), mean_bytes=10**6, **times)
+            status = " ".join(self.output("status", self.job).split())
+            gains = re.findall(r"(--\S+ \w+|alone) would save about (\d+)%", status)
+            self.assertEqual({setting: int(gain) for setting, gain in gains}, expected)
 
     def test_skipped_micro_batches_are_counted(self):
         self.start().train(2, skipped=3, loss=1.5)

@@ -380,6 +380,25 @@ def test_two_first_workers_on_slow_links_do_not_take_the_save_from_each_other():
         assert first == second and transferred_bytes(own) < 2.5 * len(first)
 
 
+@pytest.mark.slow
+def test_a_slow_link_gets_one_warning_that_names_rounding_and_local_steps(far, name, logged):
+    gradient = np.random.default_rng(0).standard_normal((250, 200), "f4")
+
+    def work(_):
+        with Proxy(far.address, bytes_a_second=500_000) as proxy:
+            with gradfold.connect(proxy.address, shared_memory=False) as client:
+                loop = gradfold.ElasticLoop(client, name, {}, gradient, 4)
+                for _ in loop.steps(16):
+                    for index in loop.microbatches():
+                        time.sleep(0.1)
+                        loop.push(index, gradient)
+                    loop.mean()
+
+    with concurrent.futures.ThreadPoolExecutor(2) as pool:
+        list(pool.map(work, range(2)))
+    assert 1 <= logged("--rounding fine would save .* --local-steps \\d+ would save") <= 2
+
+
 # -- The state ------------------------------------------------------------------------------------
 
 

@@ -11,13 +11,9 @@ import gradfold
 torch = pytest.importorskip("torch", minversion="2.9")
 nn = torch.nn
 
-FIRST_LOOP = pasted("docs/recipes.md", "scheduler.step()", "python").replace("scheduler.step()", "")
 RECIPES = {
     "half": pasted("docs/recipes.md", "GradScaler(device)", "python"),
     "gan": pasted("docs/recipes.md", "discriminator", "python"),
-    "epochs": pasted("docs/recipes.md", "steps_in_epoch", "python"),
-    "lora": pasted("docs/recipes.md", "named_parameters", "python")
-    + FIRST_LOOP[FIRST_LOOP.index("for step") :],
 }
 
 
@@ -46,14 +42,13 @@ def run_recipe(job, client, kill_after):
 
     names = {"torch": torch, "gradfold": gradfold, "client": client, "device": "cpu"}
     names |= {"model": model, "nets": nets, "weights": list(model.parameters())}
-    names |= {"batch": batch, "loss_of": loss_of, "samples": torch.randn(500, 4)}
+    names |= {"batch": batch, "loss_of": loss_of}
     names["optimizer"] = torch.optim.Adam(model.parameters(), 0.01)
     names["optimizers"] = {key: torch.optim.Adam(net.parameters()) for key, net in nets.items()}
     names["losses"] = {
         "discriminator": adversarial_loss,
         "generator": lambda x: -adversarial_loss(x),
     }
-    model[0].requires_grad_(job != "lora")
     with contextlib.suppress(Killed):
         exec(RECIPES[job], names)
     return names

@@ -60,20 +60,31 @@ def _texts(count, seed):
     ]
 
 
-def sft(directory, patience=None, flaw=None, logs_train_loss=False, rank=4, **changes):
+def sft(
+    directory,
+    patience=None,
+    flaw=None,
+    logs_train_loss=False,
+    dropout=0.0,
+    is_stream=False,
+    **changes,
+):
     datasets.disable_progress_bars()
     model, texts = _llama(), _texts(62, 0)
     if flaw == "one other text":
         texts[40] = "w1 w1 w1"
     if flaw == "one other frozen weight":
         model.lm_head.weight.data[5, 7] += 1e-3
+    dataset = datasets.Dataset.from_dict({"text": texts})
+    lora = peft.LoraConfig(r=4, target_modules="all-linear", task_type="CAUSAL_LM")
+    lora.lora_dropout = dropout
     trainer = trl.SFTTrainer(
         model,
         trl.SFTConfig(directory, **ARGUMENTS | changes),
-        train_dataset=datasets.Dataset.from_dict({"text": texts}),
+        train_dataset=dataset.to_iterable_dataset() if is_stream else dataset,
         eval_dataset=datasets.Dataset.from_dict({"text": _texts(8, 1)}),
         processing_class=_tokenizer(),
-        peft_config=peft.LoraConfig(r=rank, target_modules="all-linear", task_type="CAUSAL_LM"),
+        peft_config=lora,
         callbacks=[transformers.EarlyStoppingCallback(patience)] if patience else [],
     )
     if logs_train_loss:
@@ -108,6 +119,16 @@ class _Unfreeze(transformers.TrainerCallback):
         model.requires_grad_(True)
 
 
+class _Gradients(transformers.TrainerCallback):
+    def on_pre_optimizer_step(self, *_, model, **__):
+        torch.nn.utils.clip_grad_value_(model.parameters(), 1)
+
+
+class _Rate(transformers.TrainerCallback):
+    def on_step_begin(self, *_, optimizer, **__):
+        optimizer.param_groups[0]["lr"] = 0.123
+
+
 class _EvaluateTrainingData(transformers.TrainerCallback):
     def __init__(self, trainer):
         self._trainer = trainer
@@ -128,6 +149,8 @@ FLAWS = {
     "a moving average": lambda trainer: trainer.add_callback(_Average(trainer.model)),
     "unfreezing": lambda trainer: trainer.add_callback(_Unfreeze()),
     "a weight of the loss": _add_foreign_weight,
+    "a callback for gradients": lambda trainer: trainer.add_callback(_Gradients()),
+    "a callback for the rate": lambda trainer: trainer.add_callback(_Rate()),
 }
 
 
@@ -154,6 +177,8 @@ def work(path, address, job, step, limit, options):
         "WANDB_MODE": "offline",
         "WANDB_DIR": str(path.parent),
     }
+    os.environ |= options.pop("variables", {})
+    elastic_options = options.pop("elastic", {})
     torch.set_num_threads(1)
     pace = _Pace(step, limit, options.pop("leaves_at", None))
     batch_seconds = options.pop("batch_seconds", 0.02)
@@ -165,7 +190,7 @@ def work(path, address, job, step, limit, options):
         trainer.model.register_forward_pre_hook(
             lambda model, _: computed.append(time.sleep(batch_seconds)) if model.training else None
         )
-        gradfold.transformers.make_elastic(trainer, job)
+        gradfold.transformers.make_elastic(trainer, job, **elastic_options)
     output = trainer.train()
     trainer.save_model()
     result = {

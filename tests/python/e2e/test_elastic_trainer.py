@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 from forkserver import FRAMEWORK_MODULES, ForkServer
 from harness import list_of
-from proxy import Proxy
 from server import SCALE, wait_until
 
 torch = pytest.importorskip("torch")
@@ -151,18 +150,6 @@ def test_a_worker_that_has_left_does_not_overwrite_the_result(training, name):
     many.start("B", directory=shared).result("B")
     os.kill(many.processes["A"].pid, signal.SIGCONT)
     assert "must not save its model" in many.refusal("A")
-
-
-@pytest.mark.exhaustive
-def test_a_link_that_makes_further_workers_useless_gets_a_warning(tmp_path, far, name):
-    options = {"rank": 512, "batch_seconds": 0.25, "max_steps": 6}
-    with Proxy(far.address, bytes_a_second=600_000) as proxy:
-        alone = Training(tmp_path, proxy.address, name, **options)
-        alone.start("A", gradient_accumulation_steps=1).result("A")
-        advised = Training(tmp_path, proxy.address, f"{name}-advised", **options)
-        advised.start("A", gradient_accumulation_steps=31).result("A")
-    assert alone.log("A").count("more workers on such links gain nothing") == 1
-    assert "such links" not in advised.log("A")
 
 
 def test_a_worker_that_differs_is_refused_and_the_difference_is_named(training, name):

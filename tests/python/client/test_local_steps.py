@@ -1,0 +1,117 @@
+"""The arithmetic of local steps. The oracle is Adam written out in NumPy's float64."""
+
+import copy
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch", minversion="2.9")
+local_steps = pytest.importorskip("gradfold.local_steps")
+
+SHAPES = [(3, 4), (5,), (2, 3, 2), ()]
+REPLICAS, STEPS, ROUNDS = 2, 3, 3
+BETAS, DECAY, EPS = (0.8, 0.95), 0.1, 1e-8
+
+
+def rate_of(step):
+    return 0.1 / (1 + step)
+
+
+def gradient_of(weight, step, replica):
+    """Depends on the weight, so a replica that computes at wrong weights is noticed."""
+    draw = np.random.default_rng([step, replica, np.size(weight)])
+    return weight + draw.standard_normal(np.shape(weight))
+
+
+def factored(moment):
+    if moment.ndim < 2:
+        return moment
+    matrix = moment.reshape(len(moment), -1)
+    return matrix.mean(1, keepdims=True), matrix.mean(0, keepdims=True)
+
+
+def oracle(weight, is_decoupled):
+    velocity, second = np.zeros_like(weight), np.zeros_like(weight)
+    for first_step in range(0, ROUNDS * STEPS, STEPS):
+        changes, seconds = [], []
+        for replica in range(REPLICAS):
+            own, first, own_second = weight, 0, second
+            for count, step in enumerate(range(first_step, first_step + STEPS), 1):
+                gradient = gradient_of(own, step, replica) + (0 if is_decoupled else DECAY * own)
+                first = BETAS[0] * first + (1 - BETAS[0]) * gradient
+                own_second = BETAS[1] * own_second + (1 - BETAS[1]) * gradient**2
+                scale = np.sqrt(own_second / (1 - BETAS[1] ** (step + 1))) + EPS
+                direction = first / (1 - BETAS[0] ** count) / scale
+                own = own - rate_of(step) * (direction + (DECAY * own if is_decoupled else 0))
+            changes.append(weight - own)
+            seconds.append(own_second)
+        change, second = np.mean(changes, 0), np.mean(seconds, 0)
+        if weight.ndim >= 2:
+            rows, columns = factored(second)
+            second = (rows * columns / rows.mean()).reshape(weight.shape)
+        velocity = 0.5 * velocity + change
+        weight = weight - change - 0.5 * velocity
+    return weight
+
+
+def mean_of(trees):
+    if isinstance(trees[0], dict):
+        return {key: mean_of([tree[key] for tree in trees]) for key in trees[0]}
+    if isinstance(trees[0], list):
+        return [mean_of(parts) for parts in zip(*trees)]
+    return sum(trees) / len(trees)
+
+
+@pytest.mark.parametrize("kind", [torch.optim.Adam, torch.optim.AdamW])
+def test_rounds_agree_with_adam_written_out(kind):
+    starts = [np.random.default_rng(len(shape)).standard_normal(shape) for shape in SHAPES]
+    weights = [torch.tensor(start, requires_grad=True) for start in starts]
+    frozen = torch.ones(2)
+    groups = [{"params": weights[:1]}, {"params": [frozen, *weights[1:]]}]
+    optimizer = kind(groups, 1.0, BETAS, EPS, DECAY)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, rate_of)
+    local = local_steps.LocalSteps(optimizer, scheduler)
+    for first_step in range(0, ROUNDS * STEPS, STEPS):
+        results = []
+        for index in range(REPLICAS):
+            with local.replica() as replica:
+                for step in range(first_step, first_step + STEPS):
+                    for weight in weights:
+                        gradient = gradient_of(weight.detach().numpy(), step, index)
+                        weight.grad = torch.as_tensor(gradient)
+                    replica.step()
+            results.append(replica.result)
+        local.update(mean_of(results), STEPS)
+        saved = copy.deepcopy(local.state_dict())
+        local = local_steps.LocalSteps(optimizer, scheduler)
+        local.load_state_dict(saved)
+    for weight, start in zip(weights, starts):
+        expected = oracle(start, is_decoupled=kind is torch.optim.AdamW)
+        assert np.allclose(weight.detach(), expected, rtol=0, atol=1e-9)
+    assert frozen.tolist() == [1, 1]
+
+
+def test_steps_below_the_precision_of_bfloat16_add_up():
+    weight = torch.ones(4, dtype=torch.bfloat16, requires_grad=True)
+    local = local_steps.LocalSteps(torch.optim.Adam([weight], 1e-3))
+    with local.replica() as replica:
+        for _ in range(16):
+            weight.sum().backward()
+            replica.step()
+        assert weight[0] < 1
+    assert weight.tolist() == [1] * 4
+    assert replica.result["changes"][0].tolist() == pytest.approx([16e-3] * 4, rel=1e-3)
+
+
+def test_what_local_steps_cannot_serve_is_refused():
+    weights = [torch.ones(2, requires_grad=True)]
+    hooked, plain = torch.optim.AdamW(weights), torch.optim.AdamW(weights)
+    hooked.register_step_post_hook(print)
+    for optimizer, scheduler, text in (
+        (torch.optim.SGD(weights), None, "the optimizer is SGD"),
+        (torch.optim.Adam(weights, amsgrad=True), None, "amsgrad"),
+        (hooked, None, "has hooks"),
+        (plain, torch.optim.lr_scheduler.ReduceLROnPlateau(plain), "follows a metric"),
+    ):
+        with pytest.raises(TypeError, match=text):
+            local_steps.LocalSteps(optimizer, scheduler)
