@@ -387,12 +387,13 @@ def test_a_slow_link_gets_one_warning_that_names_rounding_and_local_steps(far, n
     def work(_):
         with Proxy(far.address, bytes_a_second=500_000) as proxy:
             with gradfold.connect(proxy.address, shared_memory=False) as client:
-                loop = gradfold.ElasticLoop(client, name, {}, gradient, 4)
+                state = {"sum": np.zeros(1, "f4")}
+                loop = gradfold.ElasticLoop(client, name, state, gradient, 4)
                 for _ in loop.steps(16):
                     for index in loop.microbatches():
                         time.sleep(0.1)
                         loop.push(index, gradient)
-                    loop.mean()
+                    state["sum"] += loop.mean()[0, 0]
 
     with concurrent.futures.ThreadPoolExecutor(2) as pool:
         list(pool.map(work, range(2)))
