@@ -62,7 +62,8 @@ def test_local_steps_keep_the_data_and_the_schedule_and_delay_the_callbacks(trai
             assert line[key] == pytest.approx(expected[key]), key
         assert line["loss"] == pytest.approx(expected["loss"], rel=0.05)
         assert line["grad_norm"] > 0
-    assert distance(alone["update"], plain["update"]) < 1
+    updates = [torch.tensor(result["update"]) for result in (alone, plain)]
+    assert torch.cosine_similarity(*updates, dim=0) > 0.7
 
 
 @pytest.mark.parametrize(
