@@ -36,8 +36,12 @@ enum exit_status import_command(const struct command_line *line)
     gf_error error;
     struct error reason;
     enum exit_status status = STATUS_DONE;
-    if (!checkpoint_file_read(&file, path, &reason))
+    struct storage *storage = storage_open(path, &(struct storage_options){NULL, NULL}, &reason);
+    if (storage == NULL)
+        return print_failure(STATUS_FILE, "cannot import job '%s': %s", job, reason.message);
+    if (!checkpoint_file_read(&file, storage, path, &reason))
         status = print_failure(STATUS_FILE, "cannot read '%s': %s", path, reason.message);
+    storage_release(storage);
     if (status == STATUS_DONE)
         status = command_connect(line, &client);
     if (status == STATUS_DONE)

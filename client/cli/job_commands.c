@@ -420,13 +420,18 @@ static enum exit_status delete_files(const struct command_line *line, const char
                       job, usual);
     if (directory == NULL || directory[0] == '\0')
         return STATUS_DONE;
-    int failure = job_folder_init(&folder, directory, job);
-    if (failure == 0 && (failure = job_folder_list(&folder)) == 0)
+    if (job_folder_init(&folder, directory, job, &(struct storage_options){NULL, NULL}) != 0) {
+        job_folder_free(&folder);
+        return print_failure(STATUS_FILE, "cannot delete job '%s' from the checkpoint folder: %s",
+                             job, folder.reason.message);
+    }
+    int failure = job_folder_list(&folder);
+    if (failure == 0)
         failure = job_folder_delete(&folder, n_files);
     job_folder_free(&folder);
     if (failure != 0)
         return print_failure(STATUS_FILE, "cannot delete job '%s' from '%s': %s", job, directory,
-                             strerror(failure));
+                             folder.reason.message);
     if (*n_files > 0 && !command_line_on(line, "quiet"))
         printf("job %s is deleted from %s: %zu file%s\n", job, directory, *n_files,
                text_plural(*n_files));

@@ -34,12 +34,14 @@ static const struct command commands[] = {
     {"export", "write the checkpoint of an elastic job to a file", "JOB FILE", "JOB", 2,
      "Writes the newest checkpoint of an elastic job as a safetensors file, with its\n"
      "step in the metadata. With --subtree, the names in the file lack the prefix\n"
-     "KEY, as from_pretrained() needs. The command import needs the whole state.",
+     "KEY, as from_pretrained() needs. The command import needs the whole state.\n"
+     "FILE may be a URL, such as s3://bucket/model.safetensors.",
      RUN(export)},
     {"import", "begin an elastic job from an exported checkpoint", "JOB FILE", "JOB", 2,
      "Begins a new elastic job with the checkpoint in FILE, which the command export\n"
      "has written. Workers resume at the step of the checkpoint. The first worker\n"
-     "sets the micro-batches and the settings. No job may have the name JOB yet.",
+     "sets the micro-batches and the settings. No job may have the name JOB yet.\n"
+     "FILE may be a URL.",
      RUN(import)},
     {"jobs", "list the jobs", "", NULL, 0, "Lists the names of all jobs, one on each line.",
      RUN(jobs)},

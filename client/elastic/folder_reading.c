@@ -7,7 +7,10 @@
 
 #include "elastic/folder.h"
 #include "elastic/user_state.h"
+#include "link/report.h"
 #include "safetensors/checkpoint_file.h"
+
+#define CANNOT_KEEP_JOB "cannot keep job '%s' in the checkpoint folder: %s"
 
 enum {
     /* A worker that starts at the same moment needs this time to put the marker into the directory
@@ -34,12 +37,30 @@ static bool list_folder(gf_loop *loop)
 {
     struct job_folder *files = &loop->folder->files;
     const int failure = job_folder_list(files);
+    struct error error;
     if (failure == 0)
         return true;
-    return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
-                     "cannot read the checkpoint folder '%.*s': %s%s",
-                     (int)(strrchr(files->path, '/') - files->path), files->path, strerror(failure),
-                     failure == ENOENT ? ". Mount it, or create it for a new training" : "");
+    job_folder_explain_listing(files, failure, &error);
+    return loop_fail(&loop->job, GF_INVALID_ARGUMENT, "%s", error.message);
+}
+
+gf_code gf_checkpoint_count_files(const char *directory, const char *job, const char *python,
+                                  size_t *count, gf_error *error)
+{
+    struct job_folder folder;
+    struct error message = {.code = CODE_OK};
+    *count = 0;
+    int failure = job_folder_init(&folder, directory, job, &(struct storage_options){python, NULL});
+    if (failure != 0) {
+        error_set(&message, CODE_INVALID_ARGUMENT, CANNOT_KEEP_JOB, job, folder.reason.message);
+    } else {
+        failure = job_folder_list(&folder);
+        job_folder_explain_listing(&folder, failure, &message);
+    }
+    for (size_t i = 0; i < folder.n_files; i++)
+        *count += folder_file_is_checkpoint(&folder.files[i]);
+    job_folder_free(&folder);
+    return failure == 0 ? GF_OK : report(error, GF_INVALID_ARGUMENT, "%s", message.message);
 }
 
 static bool is_of_live_run(const gf_loop *loop, const struct folder_file *file)
@@ -59,11 +80,11 @@ bool folder_open(gf_loop *loop, const char *directory)
         return loop_fail_for_memory(job);
     loop->folder->channel = -1;
     job->folder.exists = true;
-    const int failure = job_folder_init(&loop->folder->files, directory, job->name);
-    if (failure != 0)
-        return loop_fail(job, GF_INVALID_ARGUMENT,
-                         "cannot keep job '%s' in the checkpoint folder '%s': %s", job->name,
-                         directory, strerror(failure));
+    struct job_folder *files = &loop->folder->files;
+    const struct storage_options options = {.python = loop->args.python};
+    if (job_folder_init(files, directory, job->name, &options) != 0)
+        return loop_fail(job, GF_INVALID_ARGUMENT, CANNOT_KEEP_JOB, job->name,
+                         files->reason.message);
     loop_log(job, false, "reading the checkpoint folder '%s'", directory); /* a dead mount hangs */
     if (!list_folder(loop))
         return false;
@@ -77,6 +98,7 @@ void folder_close(gf_loop *loop)
         return;
     if (loop->folder->channel >= 0)
         close(loop->folder->channel);
+    storage_cancel(loop->folder->files.storage);
     job_folder_free(&loop->folder->files);
     free(loop->folder);
 }
@@ -86,7 +108,7 @@ void folder_close(gf_loop *loop)
 /* Without them, a deleted job would return from the folder when its servers are replaced. */
 static void store_tombstones(gf_loop *loop)
 {
-    const struct job_folder *files = &loop->folder->files;
+    struct job_folder *files = &loop->folder->files;
     int failure = 0;
     for (size_t i = 0; i < files->n_files && failure == 0; i++) {
         const uint64_t run = files->files[i].run;
@@ -97,7 +119,7 @@ static void store_tombstones(gf_loop *loop)
     }
     if (failure != 0)
         loop_log(&loop->job, true, "cannot note in '%s' that a training was deleted: %s",
-                 files->path, strerror(failure));
+                 files->path, files->reason.message);
 }
 
 void folder_store_own_tombstone(gf_loop *loop)
@@ -128,7 +150,7 @@ static bool read_whole_file(gf_loop *loop, const struct folder_file *file,
     job_folder_path(&loop->folder->files, file, path);
     bool is_read = false;
     if (file->is_complete)
-        is_read = checkpoint_file_read(content, path, &error);
+        is_read = checkpoint_file_read(content, loop->folder->files.storage, path, &error);
     if (is_read) { /* an edited or renamed file must not pass for a checkpoint of the run */
         if (content->has_checksum && content->checkpoint.step == file->step &&
             hex_metadata(content, "run") == file->run)
@@ -279,12 +301,12 @@ static bool has_live_file(const gf_loop *loop)
     return false;
 }
 
-static bool fail_to_write(gf_loop *loop, int failure)
+static bool fail_to_write(gf_loop *loop)
 {
     return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
                      "cannot write to the checkpoint folder '%.300s': %s. Check its rights and its "
                      "free space",
-                     loop->folder->files.path, strerror(failure));
+                     loop->folder->files.path, loop->folder->files.reason.message);
 }
 
 /* gradfold never leaves the directory of a job empty. So the mount may hide the checkpoints, and a
@@ -310,7 +332,7 @@ static bool prepare_first_file(gf_loop *loop, bool *rejoins)
     if (folder->empty_listings == 0)
         failure = job_folder_refresh(files);
     if (failure != 0)
-        return fail_to_write(loop, failure);
+        return fail_to_write(loop);
     if (files->is_empty && loop->job.run == 0) {
         *rejoins = true;
         return doubt_empty_listing(loop);
@@ -321,7 +343,7 @@ static bool prepare_first_file(gf_loop *loop, bool *rejoins)
         return true;
     failure = job_folder_add_marker(files);
     if (failure != 0)
-        return fail_to_write(loop, failure);
+        return fail_to_write(loop);
     return true;
 }
 

@@ -1,7 +1,7 @@
 /* Writes a checkpoint to the checkpoint folder. See elastic/folder.h.
  *
- * A system call on a mount can hang forever, and the state is only borrowed. So the program's thread
- * streams the file through a socket to a thread that does nothing but the system calls. That needs
+ * A system call on a mount or a request to a bucket can hang forever, and the state is only borrowed. So the program's thread
+ * streams the file through a socket to a thread that does nothing but those calls. That needs
  * no copy of the state, and the program's thread can give up at any time. */
 #include <errno.h>
 #include <poll.h>
@@ -38,6 +38,8 @@ struct write_result {
     size_t n_made_room;    /* files that were deleted because the folder was full */
     bool has_other_run;    /* the folder has a complete file of a different live run */
     bool lacks_first_file; /* the listing shows that no file has come since the worker's start */
+    struct error reason;
+    struct error deletion_reason;
 };
 
 struct write_task {
@@ -79,12 +81,14 @@ static void write_and_prune(struct write_task *task, struct write_result *result
         if (file_covers(&folder->files[i], &task->file))
             return;
     result->failure = job_folder_add(folder, &task->file, fill_from_channel, task);
+    result->reason = folder->reason;
     if (result->failure == 0)
         result->deletion_failure = job_folder_prune(folder, &task->file, task->kept_step);
     /* Old files are otherwise deleted only after a write, so a full folder would stay full. */
     if (result->failure == ENOSPC || result->failure == EDQUOT)
         result->deletion_failure =
             job_folder_make_room(folder, &task->file, task->whole_step, &result->n_made_room);
+    result->deletion_reason = folder->reason;
 }
 
 static void describe_listing(const struct write_task *task, struct write_result *result)
@@ -109,6 +113,7 @@ static void *write_task_run(void *context)
     struct write_task *task = context;
     const int channel = task->channel;
     struct write_result result = {.failure = job_folder_list(&task->folder)};
+    result.reason = task->folder.reason;
     if (result.failure == 0) {
         describe_listing(task, &result);
         write_and_prune(task, &result);
@@ -164,7 +169,7 @@ static bool start_write_task(void *context, uint64_t file_bytes)
                                 /* After a failed upload, a mount may list the file as complete. */
                                 .trusts_listing = !folder->has_skipped && !folder->has_failed,
                                 .buffer = (char *)(task + 1)};
-    memcpy(task->folder.path, folder->files.path, sizeof task->folder.path);
+    job_folder_share(&task->folder, &folder->files);
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
     failure = pthread_create(&thread, NULL, write_task_run, task);
@@ -172,6 +177,7 @@ static bool start_write_task(void *context, uint64_t file_bytes)
     if (failure != 0) {
         close(ends[0]);
         close(ends[1]);
+        job_folder_free(&task->folder);
         free(task);
         errno = failure;
         return false;
@@ -215,6 +221,8 @@ static int await_write_task(struct file_stream *stream, short events)
         folder->has_hung = waited_ms >= limit_ms;
         stream->has_given_up = folder->has_hung || job->failure.code == GF_CLIENT_CANCELLED;
     }
+    if (stream->has_given_up) /* so that the next write can begin */
+        storage_cancel(folder->files.storage);
     return 0;
 }
 
@@ -251,15 +259,15 @@ static void log_task_result(gf_loop *loop, const struct write_result *result)
     if (result->deletion_failure != 0 && loop_log_once(job, TOPIC_DELETION))
         loop_log(job, true,
                  "cannot delete old files in '%s': %s. The folder grows with each checkpoint, so "
-                 "allow the mount to delete",
-                 path, strerror(result->deletion_failure));
+                 "allow deletions",
+                 path, result->deletion_reason.message);
 }
 
 /* Returns false if the task still runs. */
 static bool take_task_result(struct file_stream *stream)
 {
     struct loop_folder *folder = stream->loop->folder;
-    struct write_result result = {.failure = EIO};
+    struct write_result result = {.failure = EIO, .reason.message = "the write has ended early"};
     const ssize_t n = recv(folder->channel, &result, sizeof result, MSG_DONTWAIT);
     if (n < 0 && errno == EAGAIN)
         return false;
@@ -291,6 +299,7 @@ static const char *stream_file(struct file_stream *stream, const gf_state *state
             return "an earlier write has not ended";
     }
     stream->result = (struct write_result){.failure = 0};
+    folder->has_hung = false;
     folder_describe_spec(job, &metadata);
     memcpy(metadata.pairs + metadata.n, position, sizeof position);
     snprintf(run, sizeof run, "%016" PRIx64, job->run);
@@ -306,7 +315,7 @@ static const char *stream_file(struct file_stream *stream, const gf_state *state
         return NULL;
     if (must_upload_now(stream))
         return "the write is slow, and this worker leaves, so its server gets the state first";
-    return has_ended ? strerror(stream->result.failure) : "the write hangs";
+    return has_ended && !folder->has_hung ? stream->result.reason.message : "the write hangs";
 }
 
 /* A job whose folder takes no file would train for hours, and lose them with its machines. But a
@@ -343,7 +352,7 @@ bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum wri
         why = stream_file(&stream, state, &error);
     if (why != NULL && is_failure_fatal(&stream))
         return loop_fail(job, GF_INVALID_ARGUMENT,
-                         "cannot write the first checkpoint to the folder '%.200s': %.100s. The "
+                         "cannot write the first checkpoint to the folder '%.150s': %.200s. The "
                          "job would be lost with its machines. Repair the folder, and run the same "
                          "command again",
                          folder->files.path, why);

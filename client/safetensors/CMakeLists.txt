@@ -1,12 +1,20 @@
 # Depends on no other part of the client, so both gradfoldctl and the library can link it.
 gradfold_layer(safetensors
     SOURCES
+        bucket.c
         checkpoint_folder.c
         checkpoint_reader.c
         checkpoint_writer.c
+        storage.c
         stored_array.c
         whole_file.c
     LINKS base PkgConfig::JANSSON
 )
 target_include_directories(safetensors PUBLIC ${public_headers})
 target_include_directories(safetensors SYSTEM PRIVATE ${XXHASH_INCLUDE_DIRS})
+
+# bucket.c names the helper's source in assembler.
+set_source_files_properties(bucket.c PROPERTIES
+    COMPILE_OPTIONS -fno-lto
+    COMPILE_DEFINITIONS "BUCKET_HELPER_FILE=\"${CMAKE_CURRENT_SOURCE_DIR}/bucket_helper.py\""
+    OBJECT_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/bucket_helper.py)

@@ -4,8 +4,8 @@
  * A function that returns false has set the reason in `error`, without the file's name. */
 #pragma once
 
-#include "base/error.h"
 #include "gradfold/elastic.h"
+#include "safetensors/storage.h"
 
 #define CHECKSUM_TENSOR "gradfold.checksum" /* the last tensor: XXH3 of all bytes before it */
 
@@ -18,8 +18,9 @@ struct checkpoint_file_options {
     bool (*is_cancelled)(void);  /* is called between writes; may be NULL */
 };
 
-/* Writes directly from the memory of the arrays, in the way of whole_file.h. */
-bool checkpoint_file_write(const char *path, const gf_checkpoint *checkpoint,
+/* Writes directly from the memory of the arrays. The file appears whole, or not at all. */
+bool checkpoint_file_write(struct storage *storage, const char *path,
+                           const gf_checkpoint *checkpoint,
                            const struct checkpoint_file_options *options, struct error *error);
 
 /* Takes a file from its first byte to its last. Both functions return false, with errno, to end it. */
@@ -47,7 +48,8 @@ struct checkpoint_file {
 };
 
 /* Reads and checks the whole file. Call checkpoint_file_free() after both results. */
-bool checkpoint_file_read(struct checkpoint_file *file, const char *path, struct error *error);
+bool checkpoint_file_read(struct checkpoint_file *file, struct storage *storage, const char *path,
+                          struct error *error);
 
 /* Like checkpoint_file_read(). content: from malloc(), given away. */
 bool checkpoint_file_parse(struct checkpoint_file *file, uint8_t *content, uint64_t bytes,
@@ -55,7 +57,8 @@ bool checkpoint_file_parse(struct checkpoint_file *file, uint8_t *content, uint6
 
 /* Reads only the header, also of a file with a subtree. *step is 0 if the file does not exist, or is
  * no checkpoint. Returns false if the file cannot be read. */
-bool checkpoint_file_read_step(const char *path, uint64_t *step, struct error *error);
+bool checkpoint_file_read_step(struct storage *storage, const char *path, uint64_t *step,
+                               struct error *error);
 
 /* NULL: the metadata lacks this key. */
 const char *checkpoint_file_metadata(const struct checkpoint_file *file, const char *key);

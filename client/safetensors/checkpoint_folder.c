@@ -1,9 +1,7 @@
 #include "safetensors/checkpoint_folder.h"
 
-#include <dirent.h>
 #include <errno.h>
 #include <inttypes.h>
-#include <libgen.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/random.h>
@@ -22,26 +20,53 @@ enum {
 
 static const char *const kind_names[FILE_KINDS] = {"step", "last", "deleted", "superseded"};
 
-int job_folder_init(struct job_folder *folder, const char *directory, const char *job)
+static int fail_with_errno(struct job_folder *folder, int failure)
 {
-    char working[PATH_MAX] = ""; /* the program may change its directory later */
-    *folder = (struct job_folder){.files = NULL};
-    if (strchr(job, '/') != NULL || job[strspn(job, ".")] == '\0')
-        return EINVAL;
-    if (directory[0] != '/' && getcwd(working, sizeof working) == NULL)
-        return errno;
-    const int n = snprintf(folder->path, sizeof folder->path, "%s%s%s/%s", working,
-                           working[0] != '\0' ? "/" : "", directory, job);
-    return (size_t)n < sizeof folder->path ? 0 : ENAMETOOLONG;
+    error_set(&folder->reason, CODE_UNAVAILABLE, "%s", strerror(failure));
+    return failure;
 }
 
-void job_folder_free(struct job_folder *folder)
+int job_folder_init(struct job_folder *folder, const char *directory, const char *job,
+                    const struct storage_options *options)
+{
+    char working[PATH_MAX] = ""; /* the program may change its directory later */
+    const bool is_url = storage_is_url(directory);
+    int length = (int)strnlen(directory, PATH_MAX);
+    *folder = (struct job_folder){.files = NULL};
+    folder->storage = storage_open(directory, options, &folder->reason);
+    if (folder->storage == NULL)
+        return EINVAL;
+    if (strchr(job, '/') != NULL || job[strspn(job, ".")] == '\0')
+        return fail_with_errno(folder, EINVAL);
+    if (!is_url && directory[0] != '/' && getcwd(working, sizeof working) == NULL)
+        return fail_with_errno(folder, errno);
+    while (is_url && directory[length - 1] == '/') /* in a bucket, "a//b" is not "a/b" */
+        length--;
+    const int n = snprintf(folder->path, sizeof folder->path, "%s%s%.*s/%s", working,
+                           working[0] != '\0' ? "/" : "", length, directory, job);
+    return (size_t)n < sizeof folder->path ? 0 : fail_with_errno(folder, ENAMETOOLONG);
+}
+
+void job_folder_share(struct job_folder *copy, const struct job_folder *folder)
+{
+    *copy = (struct job_folder){.storage = storage_hold(folder->storage)};
+    memcpy(copy->path, folder->path, sizeof copy->path);
+}
+
+static void forget_listing(struct job_folder *folder)
 {
     free(folder->files);
     folder->files = NULL;
     folder->n_files = 0;
-    folder->has_marker = false;
+    folder->exists = folder->has_marker = false;
     folder->is_empty = true;
+}
+
+void job_folder_free(struct job_folder *folder)
+{
+    forget_listing(folder);
+    storage_release(folder->storage);
+    folder->storage = NULL;
 }
 
 /* -- Names -- */
@@ -112,23 +137,20 @@ static int compare_most_recent_first(const void *left, const void *right)
     return (a->nonce > b->nonce) - (a->nonce < b->nonce);
 }
 
-static int list_file(struct job_folder *folder, const char *name)
+static int list_file(void *context, const struct storage_entry *entry)
 {
-    char path[PATH_MAX];
+    struct job_folder *folder = context;
     struct folder_file file;
-    struct stat status;
-    const bool is_dots = strcmp(name, ".") == 0 || strcmp(name, "..") == 0;
-    const bool is_probe = strncmp(name, PROBE_PREFIX, strlen(PROBE_PREFIX)) == 0;
-    if (is_dots || is_probe)
+    if (strncmp(entry->name, PROBE_PREFIX, strlen(PROBE_PREFIX)) == 0)
         return 0;
     folder->is_empty = false;
-    folder->has_marker |= strcmp(name, MARKER_NAME) == 0;
-    if (!parse_file_name(name, &file))
+    folder->has_marker |= strcmp(entry->name, MARKER_NAME) == 0;
+    if (!parse_file_name(entry->name, &file))
         return 0;
-    if (stat(job_folder_path(folder, &file, path), &status) != 0)
-        return errno == ENOENT ? 0 : errno;
-    file.is_complete = (uint64_t)status.st_size == file.bytes;
-    file.modified = status.st_mtime;
+    if (entry->failure != 0)
+        return entry->failure == ENOENT ? 0 : entry->failure;
+    file.is_complete = entry->bytes == file.bytes;
+    file.modified = entry->modified;
     struct folder_file *files = realloc(folder->files, (folder->n_files + 1) * sizeof *files);
     if (files == NULL)
         return ENOMEM;
@@ -137,36 +159,38 @@ static int list_file(struct job_folder *folder, const char *name)
     return 0;
 }
 
-/* A missing name means a new job only if the checkpoint folder itself can be listed. */
-static int check_parent_is_readable(const struct job_folder *folder)
+static char *parent_path(const struct job_folder *folder, char path[static PATH_MAX])
 {
-    char path[sizeof folder->path];
-    DIR *names = opendir(dirname(memcpy(path, folder->path, sizeof path)));
-    if (names == NULL)
-        return errno;
-    errno = 0;
-    const int failure = readdir(names) == NULL ? errno : 0;
-    closedir(names);
-    return failure;
+    snprintf(path, PATH_MAX, "%.*s", (int)(strrchr(folder->path, '/') - folder->path),
+             folder->path);
+    return path;
 }
 
 int job_folder_list(struct job_folder *folder)
 {
-    job_folder_free(folder);
-    DIR *names = opendir(folder->path);
-    if (names == NULL)
-        return errno == ENOENT ? check_parent_is_readable(folder) : errno;
-    int failure;
-    const struct dirent *entry;
-    do {
-        errno = 0;
-        entry = readdir(names);
-        failure = entry != NULL ? list_file(folder, entry->d_name) : errno;
-    } while (entry != NULL && failure == 0);
-    closedir(names);
+    char parent[PATH_MAX];
+    forget_listing(folder);
+    int failure = storage_list(folder->storage, folder->path, list_file, folder, &folder->reason);
+    folder->exists = failure == 0;
+    /* A missing name means a new job only if the checkpoint folder itself can be listed. */
+    if (failure == ENOENT)
+        failure =
+            storage_list(folder->storage, parent_path(folder, parent), NULL, NULL, &folder->reason);
     if (folder->n_files > 1)
         qsort(folder->files, folder->n_files, sizeof *folder->files, compare_most_recent_first);
     return failure;
+}
+
+void job_folder_explain_listing(const struct job_folder *folder, int failure, struct error *message)
+{
+    char parent[PATH_MAX];
+    const char *advice = "";
+    if (failure == ENOENT && storage_is_url(folder->path))
+        advice = ". Check the URL. For a new training, put any file there, or name only the bucket";
+    else if (failure == ENOENT)
+        advice = ". Mount it, or create it for a new training";
+    error_set(message, CODE_INVALID_ARGUMENT, "cannot read the checkpoint folder '%s': %s%s",
+              parent_path(folder, parent), folder->reason.message, advice);
 }
 
 const struct folder_file *job_folder_tombstone(const struct job_folder *folder, uint64_t run)
@@ -179,27 +203,28 @@ const struct folder_file *job_folder_tombstone(const struct job_folder *folder, 
 
 /* -- Adding and deleting -- */
 
-/* EEXIST: the job's directory has existed before. */
-static int make_job_directory(const struct job_folder *folder)
+/* EEXIST: the job's directory has existed before. In a bucket, it comes with its first file. */
+static int make_job_directory(struct job_folder *folder)
 {
     char path[sizeof folder->path];
+    if (storage_is_url(folder->path))
+        return folder->exists ? EEXIST : 0;
     if (mkdir(folder->path, 0777) != 0)
-        return errno;
+        return fail_with_errno(folder, errno);
     whole_file_sync_name(memcpy(path, folder->path, sizeof path));
     return 0;
 }
 
-int job_folder_add(const struct job_folder *folder, const struct folder_file *file,
-                   whole_file_fill *fill, const void *context)
+int job_folder_add(struct job_folder *folder, const struct folder_file *file, whole_file_fill *fill,
+                   const void *context)
 {
+    const struct storage_content content = {WRITE_UNIQUE, file->bytes, fill, context};
     char path[PATH_MAX];
-    int failure = make_job_directory(folder);
+    const int failure = make_job_directory(folder);
     if (failure != 0 && failure != EEXIST)
         return failure;
-    failure = whole_file_write_directly(job_folder_path(folder, file, path), false, fill, context);
-    if (failure == 0)
-        whole_file_sync_name(path);
-    return failure;
+    job_folder_path(folder, file, path);
+    return storage_write(folder->storage, path, &content, &folder->reason);
 }
 
 static bool fill_with_text(FILE *file, const void *text)
@@ -207,19 +232,24 @@ static bool fill_with_text(FILE *file, const void *text)
     return fputs(text, file) >= 0;
 }
 
-int job_folder_add_tombstone(const struct job_folder *folder, uint64_t run,
-                             enum folder_file_kind kind)
+static int write_note(struct job_folder *folder, const char *path, const char *text)
+{
+    const struct storage_content content = {WRITE_UNIQUE, strlen(text), fill_with_text, text};
+    return storage_write(folder->storage, path, &content, &folder->reason);
+}
+
+int job_folder_add_tombstone(struct job_folder *folder, uint64_t run, enum folder_file_kind kind)
 {
     const int failure = job_folder_add(folder, &(struct folder_file){.kind = kind, .run = run},
                                        fill_with_text, "Workers ignore the files of this run.\n");
     return failure == EEXIST ? 0 : failure;
 }
 
-int job_folder_add_marker(const struct job_folder *folder)
+int job_folder_add_marker(struct job_folder *folder)
 {
     char path[PATH_MAX];
-    const int failure = whole_file_write_directly(marker_path(folder, path), false, fill_with_text,
-                                                  "This job has not saved a step here yet.\n");
+    const int failure =
+        write_note(folder, marker_path(folder, path), "This job has not saved a step here yet.\n");
     return failure == EEXIST ? 0 : failure;
 }
 
@@ -228,13 +258,13 @@ static int list_with_probe(struct job_folder *folder)
     char path[PATH_MAX];
     uint32_t nonce;
     if (getrandom(&nonce, sizeof nonce, 0) < 0)
-        return errno;
+        return fail_with_errno(folder, errno);
     snprintf(path, sizeof path, "%s/" PROBE_PREFIX "%08" PRIx32, folder->path, nonce);
-    int failure = whole_file_write_directly(path, false, fill_with_text, "You may remove this.\n");
+    int failure = write_note(folder, path, "You may remove this.\n");
     if (failure != 0)
         return failure;
     failure = job_folder_list(folder);
-    unlink(path);
+    storage_delete(folder->storage, path, NULL);
     return failure;
 }
 
@@ -246,19 +276,22 @@ int job_folder_refresh(struct job_folder *folder)
     if (failure != 0)
         return failure;
     failure = job_folder_add_marker(folder);
-    if (failure != 0) {
+    if (failure != 0 && !storage_is_url(folder->path))
         rmdir(folder->path); /* the next worker would take an empty directory for a wrong listing */
+    if (failure != 0)
         return failure;
-    }
     return job_folder_list(folder);
 }
 
 /* Sets *failure if the file stays. A different worker may have deleted it already. */
-static bool delete_path(const char *path, int *failure)
+static bool delete_path(struct job_folder *folder, const char *path, int *failure)
 {
-    if (unlink(path) == 0 || errno == ENOENT)
+    struct error reason;
+    const int result = storage_delete(folder->storage, path, &reason);
+    if (result == 0 || result == ENOENT)
         return true;
-    *failure = errno;
+    *failure = result;
+    folder->reason = reason;
     return false;
 }
 
@@ -306,14 +339,13 @@ static bool is_spared_for_other_group(const struct job_folder *folder,
 
 /* A mount with a cache deletes at once, and uploads later. So besides the newest files, some stay
  * that are old enough to have arrived. */
-int job_folder_prune(const struct job_folder *folder, const struct folder_file *added,
-                     uint64_t kept_step)
+int job_folder_prune(struct job_folder *folder, const struct folder_file *added, uint64_t kept_step)
 {
     char path[PATH_MAX];
     unsigned n_newer = 1, n_hours = 0;
     int failure = 0;
     if (folder->has_marker)
-        delete_path(marker_path(folder, path), &failure);
+        delete_path(folder, marker_path(folder, path), &failure);
     for (size_t i = 0; i < folder->n_files; i++) {
         const struct folder_file *file = &folder->files[i];
         if (!is_earlier_in_run(file, added))
@@ -322,13 +354,13 @@ int job_folder_prune(const struct job_folder *folder, const struct folder_file *
             file->is_complete && is_first_of_its_hour(folder, file) && n_hours++ < KEPT_HOURS;
         const bool is_kept = n_newer < KEPT_NEWEST || stands_for_hour || file->step == kept_step;
         if (!is_kept && !is_spared_for_other_group(folder, file, added))
-            delete_path(job_folder_path(folder, file, path), &failure);
+            delete_path(folder, job_folder_path(folder, file, path), &failure);
         n_newer += file->is_complete;
     }
     return failure;
 }
 
-static int delete_all_but_newest(const struct job_folder *folder, const struct folder_file *wanted,
+static int delete_all_but_newest(struct job_folder *folder, const struct folder_file *wanted,
                                  uint64_t kept_step, bool spares_groups, size_t *n_deleted)
 {
     char path[PATH_MAX];
@@ -342,12 +374,12 @@ static int delete_all_but_newest(const struct job_folder *folder, const struct f
         if (file->is_complete && !has_kept_newest)
             has_kept_newest = true;
         else if (file->step != kept_step && !is_spared)
-            *n_deleted += delete_path(job_folder_path(folder, file, path), &failure);
+            *n_deleted += delete_path(folder, job_folder_path(folder, file, path), &failure);
     }
     return failure;
 }
 
-int job_folder_make_room(const struct job_folder *folder, const struct folder_file *wanted,
+int job_folder_make_room(struct job_folder *folder, const struct folder_file *wanted,
                          uint64_t kept_step, size_t *n_deleted)
 {
     const int failure = delete_all_but_newest(folder, wanted, kept_step, true, n_deleted);
@@ -357,18 +389,18 @@ int job_folder_make_room(const struct job_folder *folder, const struct folder_fi
 }
 
 /* The tombstone comes first, so that an interrupted deletion leaves no older state to resume. */
-int job_folder_delete(const struct job_folder *folder, size_t *n_deleted)
+int job_folder_delete(struct job_folder *folder, size_t *n_deleted)
 {
     for (size_t i = 0; i < folder->n_files; i++) {
         const struct folder_file *file = &folder->files[i];
         char path[PATH_MAX];
         if (!folder_file_is_checkpoint(file))
             continue;
-        const int failure = job_folder_add_tombstone(folder, file->run, FILE_DELETED);
+        int failure = job_folder_add_tombstone(folder, file->run, FILE_DELETED);
         if (failure != 0)
             return failure;
-        if (unlink(job_folder_path(folder, file, path)) != 0 && errno != ENOENT)
-            return errno;
+        if (!delete_path(folder, job_folder_path(folder, file, path), &failure))
+            return failure;
         ++*n_deleted;
     }
     return 0;

@@ -6,18 +6,18 @@
  *     FOLDER/JOB/no-checkpoint-yet                        the marker of a job before its first file
  *     FOLDER/JOB/probe-NONCE                              exists only for a moment
  *
- * The folder may be a mounted bucket. So each file is written once, from front to back, under a new
+ * The folder may be a bucket, also a mounted one. So each file is written once, from front to back, under a new
  * name, and nothing is renamed, linked or locked. A listing tells all but the checksums: a file is
  * complete if it has the size in its name. Files with other names are never touched.
  *
- * Each function that returns an int returns 0 or an errno. */
+ * Each function that returns an int returns 0, or an errno with its text in `reason`. */
 #pragma once
 
 #include <limits.h>
 #include <stdint.h>
 #include <time.h>
 
-#include "safetensors/whole_file.h"
+#include "safetensors/storage.h"
 
 #define CHECKPOINT_DIR_VARIABLE "GRADFOLD_CHECKPOINT_DIR"
 
@@ -47,19 +47,33 @@ static inline bool folder_file_is_checkpoint(const struct folder_file *file)
 }
 
 struct job_folder {
+    struct storage *storage;
+    struct error reason;
     char path[PATH_MAX - NAME_MAX]; /* FOLDER/JOB */
     struct folder_file *files;      /* of the last listing; of checkpoints, the most recent first */
     size_t n_files;
+    bool exists; /* the last listing has found the job's directory */
     bool has_marker;
     bool is_empty; /* the last listing had no name of any kind, except probes */
 };
 
-/* Touches no file. Call job_folder_free() after each result. */
-int job_folder_init(struct job_folder *folder, const char *directory, const char *job);
+/* Touches no file. Call job_folder_free() after each result. A URL that is refused may have a secret,
+ * so show only the reason then. */
+int job_folder_init(struct job_folder *folder, const char *directory, const char *job,
+                    const struct storage_options *options);
+
+/* Makes a folder without a listing for a different thread. */
+void job_folder_share(struct job_folder *copy, const struct job_folder *folder);
+
 void job_folder_free(struct job_folder *folder);
 
-/* Sets `files`. FOLDER must exist, because a missing one may be a bucket that is not mounted. */
+/* Sets `files`. FOLDER must exist, because a missing one may be a mistyped URL, or a bucket that
+ * is not mounted. */
 int job_folder_list(struct job_folder *folder);
+
+/* Sets a whole message about the failure of job_folder_list(). */
+void job_folder_explain_listing(const struct job_folder *folder, int failure,
+                                struct error *message);
 
 char *job_folder_path(const struct job_folder *folder, const struct folder_file *file,
                       char path[static PATH_MAX]);
@@ -67,13 +81,12 @@ char *job_folder_path(const struct job_folder *folder, const struct folder_file 
 /* NULL: the listing has no tombstone of the run. */
 const struct folder_file *job_folder_tombstone(const struct job_folder *folder, uint64_t run);
 
-int job_folder_add(const struct job_folder *folder, const struct folder_file *file,
-                   whole_file_fill *fill, const void *context);
+int job_folder_add(struct job_folder *folder, const struct folder_file *file, whole_file_fill *fill,
+                   const void *context);
 
-int job_folder_add_tombstone(const struct job_folder *folder, uint64_t run,
-                             enum folder_file_kind kind);
+int job_folder_add_tombstone(struct job_folder *folder, uint64_t run, enum folder_file_kind kind);
 
-int job_folder_add_marker(const struct job_folder *folder);
+int job_folder_add_marker(struct job_folder *folder);
 
 /* Creates a file in the job's directory, and lists it again. That tests the right to write, and ends
  * an old listing: s3fs keeps one until a file is created, and gcsfuse hides a directory until
@@ -82,13 +95,13 @@ int job_folder_refresh(struct job_folder *folder);
 
 /* Deletes the marker, and the listed checkpoints that `added` has made useless. One of `kept_step`
  * stays, and so do the newest of two other groups. Returns the errno of the last deletion that has failed. */
-int job_folder_prune(const struct job_folder *folder, const struct folder_file *added,
+int job_folder_prune(struct job_folder *folder, const struct folder_file *added,
                      uint64_t kept_step);
 
 /* For a full folder: deletes the listed checkpoints before `wanted`, except the newest complete one
  * and those of `kept_step`. The newest of other groups go last. Counts them, and returns like job_folder_prune(). */
-int job_folder_make_room(const struct job_folder *folder, const struct folder_file *wanted,
+int job_folder_make_room(struct job_folder *folder, const struct folder_file *wanted,
                          uint64_t kept_step, size_t *n_deleted);
 
 /* Replaces all listed checkpoints by tombstones, and counts them. */
-int job_folder_delete(const struct job_folder *folder, size_t *n_deleted);
+int job_folder_delete(struct job_folder *folder, size_t *n_deleted);

@@ -6,7 +6,6 @@
  *      that metadata, each tensor is an array. */
 #include <errno.h>
 #include <string.h>
-#include <sys/stat.h>
 
 #include "base/body_hash.h"
 #include "safetensors/stored_array.h"
@@ -242,60 +241,46 @@ bool checkpoint_file_parse(struct checkpoint_file *file, uint8_t *content, uint6
     return is_ok;
 }
 
-static bool fail_to_read(struct checkpoint_file *file, struct error *error)
+bool checkpoint_file_read(struct checkpoint_file *file, struct storage *storage, const char *path,
+                          struct error *error)
 {
-    file->read_errno = errno;
-    return file_fail(error, "%s", strerror(errno));
-}
-
-/* Does not map the file, because a read error of a bucket would then kill the process. */
-static bool read_open_file(struct checkpoint_file *file, FILE *stream, struct error *error)
-{
-    struct stat status;
-    if (fstat(fileno(stream), &status) != 0)
-        return fail_to_read(file, error);
-    if (!S_ISREG(status.st_mode))
-        return file_fail(error, "it is not a regular file");
-    if ((file->content = malloc((size_t)status.st_size + 1)) == NULL)
-        return fail_to_read(file, error);
-    const size_t bytes = fread(file->content, 1, (size_t)status.st_size, stream);
-    if (ferror(stream))
-        return fail_to_read(file, error);
-    return checkpoint_file_parse(file, file->content, bytes, error);
-}
-
-bool checkpoint_file_read(struct checkpoint_file *file, const char *path, struct error *error)
-{
+    uint8_t *content;
+    uint64_t bytes;
     *file = (struct checkpoint_file){0};
-    FILE *stream = fopen(path, "re");
-    if (stream == NULL)
-        return fail_to_read(file, error);
-    const bool is_ok = read_open_file(file, stream, error);
-    fclose(stream);
-    return is_ok;
+    file->read_errno = storage_read(storage, path, UINT64_MAX, &content, &bytes, error);
+    if (file->read_errno != 0)
+        return false;
+    return checkpoint_file_parse(file, content, bytes, error);
 }
 
-bool checkpoint_file_read_step(const char *path, uint64_t *step, struct error *error)
+/* Returns 0 or an errno. *header stays NULL if the file has none. */
+static int read_file_header(struct storage *storage, const char *path, json_t **header,
+                            struct error *error)
+{
+    uint64_t length = UINT64_MAX, bytes;
+    uint8_t *content;
+    int failure = storage_read(storage, path, sizeof length, &content, &bytes, error);
+    if (failure == 0 && bytes == sizeof length)
+        memcpy(&length, content, sizeof length);
+    free(content);
+    if (length > FILE_HEADER_BYTES_MAX)
+        return failure;
+    failure = storage_read(storage, path, sizeof length + length, &content, &bytes, error);
+    if (failure == 0 && bytes > sizeof length)
+        *header = json_loadb((char *)content + sizeof length, bytes - sizeof length, 0, NULL);
+    free(content);
+    return failure;
+}
+
+bool checkpoint_file_read_step(struct storage *storage, const char *path, uint64_t *step,
+                               struct error *error)
 {
     struct checkpoint_file file = {.header = NULL};
-    uint64_t header_bytes;
-    json_error_t reason = {.line = 0};
-    *step = 0;
-    FILE *stream = fopen(path, "re");
-    if (stream == NULL && errno == ENOENT)
-        return true;
-    if (stream == NULL)
-        return fail_to_read(&file, error);
-    if (fread(&header_bytes, sizeof header_bytes, 1, stream) == 1)
-        file.header = json_loadf(stream, JSON_DISABLE_EOF_CHECK, &reason);
-    if (ferror(stream))
-        fail_to_read(&file, error);
-    fclose(stream);
+    const int failure = read_file_header(storage, path, &file.header, error);
     const uint64_t stored = step_of_text(checkpoint_file_metadata(&file, "step"));
-    if (stored != UINT64_MAX)
-        *step = stored;
+    *step = stored != UINT64_MAX ? stored : 0;
     json_decref(file.header);
-    return file.read_errno == 0;
+    return failure == 0 || failure == ENOENT;
 }
 
 void checkpoint_file_free(struct checkpoint_file *file)

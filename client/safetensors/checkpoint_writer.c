@@ -9,7 +9,6 @@
 #include <xxhash.h>
 
 #include "safetensors/stored_array.h"
-#include "safetensors/whole_file.h"
 
 enum {
     WRITE_BYTES = 1 << 20 /* small enough to stay in the cache between the hash and the write */
@@ -219,13 +218,19 @@ static bool fill_with_plan(FILE *file, const void *plan)
     return write_planned(&(struct checkpoint_sink){.write = write_to_stdio, .context = file}, plan);
 }
 
-bool checkpoint_file_write(const char *path, const gf_checkpoint *checkpoint,
+bool checkpoint_file_write(struct storage *storage, const char *path,
+                           const gf_checkpoint *checkpoint,
                            const struct checkpoint_file_options *options, struct error *error)
 {
     struct file_plan plan = {.options = options};
-    const bool is_ok = select_arrays(&plan, &checkpoint->state, error) &&
-                       plan_header(&plan, checkpoint, error) &&
-                       whole_file_write(path, options->replaces, fill_with_plan, &plan, error);
+    bool is_ok =
+        select_arrays(&plan, &checkpoint->state, error) && plan_header(&plan, checkpoint, error);
+    const struct storage_content content = {.mode = options->replaces ? WRITE_REPLACING : WRITE_NEW,
+                                            .bytes = plan.data_bytes,
+                                            .fill = fill_with_plan,
+                                            .context = &plan};
+    if (is_ok)
+        is_ok = storage_write(storage, path, &content, error) == 0;
     file_plan_free(&plan);
     return is_ok;
 }

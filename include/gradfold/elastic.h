@@ -100,8 +100,8 @@ typedef struct gf_loop_args {
     bool no_repeated_steps;
     bool has_metrics; /* the program calls gf_loop_add_metric(); at most 4,096 micro-batches */
 
-    /* An existing directory that outlives all machines, such as a mounted bucket; copied. The job
-     * resumes from there if its servers have lost it. NULL: $GRADFOLD_CHECKPOINT_DIR. "": none. */
+    /* An existing directory or a URL such as s3://bucket/jobs, which outlives all machines; copied.
+     * The job resumes from there if its servers have lost it. NULL: $GRADFOLD_CHECKPOINT_DIR. "": none. */
     const char *checkpoint_dir;
     /* The steps that the given state has done. Is used only if the job is new. */
     uint64_t first_step;
@@ -114,6 +114,9 @@ typedef struct gf_loop_args {
     /* The optimizer steps that the program makes in a micro-batch, if more than one. Is used only for
      * the advice of warnings and status reports. */
     uint32_t local_steps;
+    /* The Python with fsspec for a checkpoint_dir that is a URL, unless $GRADFOLD_PYTHON names one;
+     * copied. NULL: python3. */
+    const char *python;
 } gf_loop_args;
 
 /* Consecutive bytes of one gradient. */
@@ -255,6 +258,11 @@ GF_API void gf_checkpoint_free(gf_checkpoint *checkpoint); /* NULL is allowed */
  * the client. Has the errors of gf_checkpoint_read() with allow_older. */
 GF_API gf_code gf_checkpoint_is_result(gf_client *client, const char *job, bool *is_result,
                                        gf_error *error);
+
+/* Counts the checkpoints of a job in a checkpoint folder, also those that are not whole. directory,
+ * python: as in gf_loop_args; borrowed for the call. GF_INVALID_ARGUMENT: the folder cannot be read. */
+GF_API gf_code gf_checkpoint_count_files(const char *directory, const char *job, const char *python,
+                                         size_t *count, gf_error *error);
 
 /* Begins a new elastic job with this checkpoint, at its step. The first worker decides on the
  * gradients, micro-batches and settings. Uses the timeout of the client. checkpoint: borrowed for

@@ -11,18 +11,13 @@
 #include "base/body_hash.h"
 #include "fuzz.h"
 #include "safetensors/checkpoint_file.h"
-#include "safetensors/whole_file.h"
 
 static char *written;
 static size_t written_bytes;
 
-/* Replaces whole_file.c, and writes to memory. */
-bool whole_file_write(const char *path, bool replaces, whole_file_fill *fill, const void *context,
-                      struct error *error)
+static bool write_to_memory(void *file, const void *data, size_t bytes)
 {
-    (void)path, (void)replaces, (void)error;
-    FILE *file = open_memstream(&written, &written_bytes);
-    return file != NULL && fill(file, context) && fclose(file) == 0;
+    return fwrite(data, 1, bytes, file) == bytes;
 }
 
 static void check_same_array(const gf_array *a, const gf_array *b)
@@ -42,7 +37,10 @@ static void check_round_trip(const gf_checkpoint *checkpoint, uint64_t bit)
     const struct checkpoint_file_options options = {.metadata = (const char *[]){"run", "7", NULL}};
     struct checkpoint_file again;
     struct error error;
-    must(checkpoint_file_write("", checkpoint, &options, &error));
+    FILE *file = open_memstream(&written, &written_bytes);
+    const struct checkpoint_sink sink = {.write = write_to_memory, .context = file};
+    must(file != NULL && checkpoint_file_stream(&sink, checkpoint, &options, &error));
+    must(fclose(file) == 0);
     uint8_t *damaged = input_copy((struct span){(uint8_t *)written, written_bytes});
     must(checkpoint_file_parse(&again, (uint8_t *)written, written_bytes, &error));
     must(again.has_checksum && strcmp(checkpoint_file_metadata(&again, "run"), "7") == 0);

@@ -29,11 +29,13 @@ from pathlib import Path
 import _gradfold_startup
 from _gradfold_startup import worker_command
 from _gradfold_startup.worker_command import Report
+from gradfold import errors
 from gradfold._cli import job_directory, job_secret, leftovers, line, member
 from gradfold._cli.arguments import Parser, add_job_option
 from gradfold._cli.errors import CommandError, ExitStatus
 from gradfold._cli.member import Member, Presence, Record
 from gradfold._cli.worker_server import JobServer
+from gradfold._elastic import folder
 from gradfold._util import addresses, env
 
 logger = logging.getLogger(__name__)
@@ -112,6 +114,10 @@ def _count(text: str) -> int:
     return int(text)
 
 
+def _folder(text: str) -> str:
+    return text if folder.is_url(text) else os.path.abspath(text)
+
+
 def _parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = Parser(
         prog="gradfold worker",
@@ -159,10 +165,10 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "--checkpoint-dir",
         default=os.environ.get(env.CHECKPOINT_DIR) or None,
-        type=os.path.abspath,
-        metavar="DIR",
-        help="existing folder on NFS or in a mounted bucket, from which the job resumes after the "
-        f"loss of all machines [environment: {env.CHECKPOINT_DIR}]",
+        type=_folder,
+        metavar="URL",
+        help="bucket such as s3://bucket/jobs, or existing shared directory, from which the job "
+        f"resumes after the loss of all machines [environment: {env.CHECKPOINT_DIR}]",
     )
     parser.add_argument(
         "--checkpoint-every",
@@ -219,12 +225,11 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         )
     if args.public_address and not args.listen:
         parser.error("--public-address needs --listen, such as --listen 0.0.0.0:7433")
-    if args.checkpoint_dir and not os.path.isdir(args.checkpoint_dir):
-        parser.error(
-            f"cannot read the checkpoint folder '{args.checkpoint_dir}'. Mount it, or create it "
-            "for a new training. A bucket keeps a folder only with a file in it, and a mount can "
-            "show a new one minutes later"
-        )
+    if args.checkpoint_dir:
+        try:
+            folder.count_files(args.checkpoint_dir, args.job)
+        except errors.Error as error:
+            parser.error(str(error))
     program = args.command[0]
     if not shutil.which(program):
         hint = f". Write `python {program}`" if program.endswith(".py") else ""
@@ -411,9 +416,8 @@ def _state_directory(args: argparse.Namespace) -> Path:
     """A default that is not on a local disk becomes the checkpoint folder."""
     if args.state_dir:
         directory: Path = args.state_dir.absolute()
-        if args.checkpoint_dir and directory.resolve().is_relative_to(
-            Path(args.checkpoint_dir).resolve()
-        ):
+        shared = (args.checkpoint_dir or "").removeprefix("file://")
+        if shared and directory.resolve().is_relative_to(Path(shared).resolve()):
             raise CommandError(
                 "cannot use a --state-dir within the checkpoint folder: it has the job's secret",
                 ExitStatus.USAGE,

@@ -23,7 +23,7 @@ from gradfold._client.dtypes import DTYPES, NAME_OF_NUMPY, NUMPY
 from gradfold._client.ffi import CODES, NAMES, CData, Struct, ffi, lib, to_str
 from gradfold._client.leaves import LeafType
 from gradfold._client.trees import Path, Tree, path_text
-from gradfold._elastic import state_trees, torch_gradients
+from gradfold._elastic import folder, state_trees, torch_gradients
 from gradfold._elastic.mean_memory import MeanMemory
 
 logger = logging.getLogger("gradfold.elastic")
@@ -279,8 +279,8 @@ class ElasticLoop:
         microbatches: The number of micro-batches in each step, 1 to 65,536.
         checkpoint_every: Steps from one checkpoint to the next. With None, checkpoints go by time,
             and take about 5 % of it.
-        checkpoint_dir: An existing directory that outlives all machines, such as a mounted bucket.
-            The job resumes from there if its servers have lost it. None takes
+        checkpoint_dir: An existing directory or a URL such as "s3://bucket/jobs", which outlives
+            all machines. The job resumes from there if its servers have lost it. None takes
             $GRADFOLD_CHECKPOINT_DIR, and "" means no folder.
         first_step: The steps that `state` has done already. Is used only if the job is new.
         settings: What must be equal for all workers, such as the hyperparameters: a text, or a
@@ -381,6 +381,7 @@ class ElasticLoop:
             microbatches=unsigned("microbatches", microbatches, 32),
             checkpoint_every=unsigned("checkpoint_every", checkpoint_every or 0, 32),
             checkpoint_dir=ffi.NULL if checkpoint_dir is None else os.fsencode(checkpoint_dir),
+            python=folder.python(),
             first_step=unsigned("first_step", first_step, 62),
             gradients=gradients,
             n_gradients=len(gradients),

@@ -20,6 +20,7 @@ from transformers.trainer_utils import get_last_checkpoint
 from _gradfold_startup import patches, worker_command
 from gradfold import errors
 from gradfold._client.client import Client
+from gradfold._elastic import folder
 from gradfold._elastic.loop import log_line, read_checkpoint
 from gradfold._trainer import checks
 from gradfold._trainer.worker import Options, Worker
@@ -37,8 +38,8 @@ def _is_no_warning_of_skipped_epoch(record: logging.LogRecord) -> bool:
 
 
 def _job_exists(client: Client, job: str) -> bool:
-    folder = os.environ.get(env.CHECKPOINT_DIR)
-    if folder and any(Path(folder, job).glob("*.safetensors")):
+    directory = os.environ.get(env.CHECKPOINT_DIR)
+    if directory and folder.count_files(directory, job) > 0:
         return True
     try:
         read_checkpoint(client, job, allow_older=True)
