@@ -43,6 +43,17 @@ static bool check_arguments(struct loop_job *job, const gf_loop_args *args)
     return true;
 }
 
+/* `gradfold worker` sets these variables for a Trainer. Any other program must follow them itself. */
+static void warn_if_ignored(struct loop_job *job, const char *variable, uint32_t used)
+{
+    const char *text = getenv(variable);
+    if (text != NULL && text[0] != '\0' && strtoul(text, NULL, 10) != used)
+        loop_log(job, true,
+                 "%s=%.20s, or its option of `gradfold worker`, has no effect: this program has "
+                 "chosen %" PRIu32 ". A loop of your own sets the number in its code",
+                 variable, text, used);
+}
+
 /* A checkpoint is loaded by the names of its arrays, so two of one name would get the same data. */
 static bool check_array_names(gf_loop *loop, const gf_state *state)
 {
@@ -107,6 +118,8 @@ static bool loop_init(gf_loop *loop, gf_client *client, const gf_loop_args *args
         return loop_fail_for_memory(job);
     if (!check_arguments(job, args))
         return false;
+    warn_if_ignored(job, "GRADFOLD_MICROBATCHES", args->microbatches);
+    warn_if_ignored(job, "GRADFOLD_LOCAL_STEPS", args->local_steps > 1 ? args->local_steps : 1);
     if (!step_init(job, &loop->work, args))
         return false;
     if (!choose_io_threads(job, &loop->work.layout))

@@ -13,6 +13,7 @@
 enum {
     ROUNDED_BYTES_MIN = 64 << 10, /* a smaller exchange takes its time for round trips */
     MICROBATCHES_MIN = 4,         /* so that further workers can join */
+    USUAL_REPLICAS = 4,           /* of a Trainer with local steps */
     LOCAL_STEPS_MIN = 8,
     LOCAL_STEPS_MAX = 32 /* more have not been tried */
 };
@@ -87,7 +88,7 @@ double remedies_describe(const struct step_costs *costs, char text[static REMEDI
 {
     const double step_s = costs->step_s;
     const uint32_t microbatches = MAX(costs->workers, MICROBATCHES_MIN);
-    char remedy[64];
+    char remedy[80];
     uint32_t local_steps;
     double saved_s[4];
     text[0] = '\0';
@@ -101,7 +102,11 @@ double remedies_describe(const struct step_costs *costs, char text[static REMEDI
         add_sentence(text, remedy, "", step_s, step_with_microbatches_s(costs, microbatches));
 
     const double local_s = step_with_local_steps_s(costs, &local_steps);
-    snprintf(remedy, sizeof remedy, "A new job with --local-steps %u", local_steps);
+    if (USUAL_REPLICAS % costs->workers == 0)
+        snprintf(remedy, sizeof remedy, "A new job with --local-steps %u", local_steps);
+    else /* some workers would have no replica, or fewer than the others */
+        snprintf(remedy, sizeof remedy, "A new job with --local-steps %u --microbatches %u",
+                 local_steps, costs->workers);
     saved_s[2] = add_sentence(text, remedy, ", but learn less in each step", step_s, local_s);
 
     saved_s[3] = add_sentence(text, "One machine alone", "", step_s, step_alone_s(costs));

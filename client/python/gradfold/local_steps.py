@@ -118,7 +118,10 @@ class Replica:
 
     @torch.no_grad()
     def step(self) -> None:
-        """Takes the place of `optimizer.step()`, `optimizer.zero_grad()` and `scheduler.step()`."""
+        """Takes the place of `optimizer.step()`, `optimizer.zero_grad()` and `scheduler.step()`.
+
+        If you clip gradients of weights that the optimizer lacks, also call `model.zero_grad()`.
+        """
         self.steps += any(weight.grad is not None for weight in self._weights)
         for weight, master in zip(self._weights, self._masters):
             master.grad = None if weight.grad is None else weight.grad.to(master.dtype)

@@ -30,6 +30,7 @@ struct coordination {
     uint32_t servers[LIMIT_SERVERS];
     size_t n_servers;
     uint64_t dropped_steps; /* steps after `base` that the job had done before */
+    bool is_by_choice;      /* the old placement could have gone on, but other servers are better */
     bool has_part;          /* a worker has created the gradient part */
     uint32_t kept_means;    /* means for which the servers reserve memory */
     uint32_t cached_means;  /* so many of the newest stay although no worker needs them */

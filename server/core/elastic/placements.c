@@ -279,6 +279,7 @@ bool placement_plan(const struct core *core, const struct worker *asker,
     next->dropped_steps =
         left_of(most(elastic_job_steps_done(elastic), elastic->saved_step), next->base.step);
     next->united_step = next->base.step;
+    next->is_by_choice = !is_needed;
     next->n_servers = count_shard_servers(&choice, claim->chunks);
     for (size_t i = 0; i < next->n_servers; i++)
         next->servers[i] = choice.servers[i];

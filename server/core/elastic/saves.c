@@ -269,6 +269,11 @@ void saves_restart_timer(struct elastic_job *elastic, uint64_t now_ms)
     elastic->timer.was_interrupted = elastic_job_steps_done(elastic) > 0;
 }
 
+void saves_make_due(struct elastic_job *elastic)
+{
+    elastic->timer.has_saved = false;
+}
+
 uint32_t saves_expected_ms(const struct worker *worker)
 {
     return worker->save_ms != 0 ? worker->save_ms : worker->elastic->timer.last_ms;

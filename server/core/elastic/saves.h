@@ -12,7 +12,7 @@
  *
  * Checkpoints go by time, unless the workers set checkpoint_every. One is due after 20 times the
  * duration of a save, so saves take about 5 % of the time. A worker with a short life would never
- * see one. So the timer restarts with each placement, and after a time without workers: the first
+ * see one. So the timer restarts with each failover, and after a time without workers: the first
  * checkpoint is due at once, and the interval then doubles up to that limit. A new job saves its
  * first step, and then has the usual interval: nothing has shown yet that its workers' lives are
  * short, and on a slow link the doubling would take much of its first minutes.
@@ -50,6 +50,10 @@ void saves_note_attempt(struct core *core, struct worker *saver);
 void saves_note_list(struct elastic_job *elastic);
 
 void saves_restart_timer(struct elastic_job *elastic, uint64_t now_ms);
+
+/* For a change of servers without a fault: the means since the last checkpoint are dropped, so the
+ * job needs one checkpoint. But nothing shows that its workers' lives are short. */
+void saves_make_due(struct elastic_job *elastic);
 
 /* The duration of the worker's last save, or else of the job's; 0: unknown. Workers can differ much:
  * one on the coordinator's machine needs no network. */

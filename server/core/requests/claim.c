@@ -425,7 +425,10 @@ static void update_placement(struct core *core, struct update *update, struct wo
     if (means != NULL)
         remove_part_in_use(core, update, means, "the placement has been replaced");
     elastic->placement = next;
-    saves_restart_timer(elastic, core->now_ms);
+    if (next.is_by_choice)
+        saves_make_due(elastic);
+    else
+        saves_restart_timer(elastic, core->now_ms);
     core->placements_made++;
     for (size_t i = 0; i < elastic->n_workers; i++) {
         struct worker_status *status = elastic->workers[i];

@@ -143,7 +143,26 @@ def _add_foreign_weight(trainer):
     trainer.optimizer = torch.optim.SGD([*weights, torch.nn.Parameter(torch.ones(3))], 0.1)
 
 
+def _train_only_some(trainer):
+    weights = [weight for weight in trainer.model.parameters() if weight.requires_grad]
+    trainer.optimizer = torch.optim.AdamW(weights[:6], 5e-3)
+
+
+def _drop_some_labels(trainer):
+    collate = trainer.data_collator
+
+    def without_labels(rows):
+        batch = collate(rows)
+        if batch["input_ids"][0, 0] % 4 == 0:
+            batch["labels"].fill_(-100)
+        return batch
+
+    trainer.data_collator = without_labels
+
+
 FLAWS = {
+    "weights outside of the optimizer": _train_only_some,
+    "batches without labels": _drop_some_labels,
     "a counter": _add_counter,
     "InstanceNorm": _add_instance_norm,
     "a moving average": lambda trainer: trainer.add_callback(_Average(trainer.model)),
@@ -178,7 +197,7 @@ def work(path, address, job, step, limit, options):
         "WANDB_DIR": str(path.parent),
     }
     os.environ |= options.pop("variables", {})
-    elastic_options = options.pop("elastic", {})
+    elastic_options, resumes = options.pop("elastic", {}), options.pop("resumes", None)
     torch.set_num_threads(1)
     pace = _Pace(step, limit, options.pop("leaves_at", None))
     batch_seconds = options.pop("batch_seconds", 0.02)
@@ -191,7 +210,7 @@ def work(path, address, job, step, limit, options):
             lambda model, _: computed.append(time.sleep(batch_seconds)) if model.training else None
         )
         gradfold.transformers.make_elastic(trainer, job, **elastic_options)
-    output = trainer.train()
+    output = trainer.train(resumes)
     trainer.save_model()
     result = {
         "update": (torch.nn.utils.parameters_to_vector(weights).detach() - first).tolist(),

@@ -6,7 +6,7 @@ import os
 import signal
 
 import pytest
-from test_elastic_trainer import NO_LIMIT, training, without_work  # noqa: F401
+from test_elastic_trainer import EARLY, NO_LIMIT, training, without_work  # noqa: F401
 from test_elastic_trainer_batches import after_join_and_kill, distance, exhaustive, plain_and_alone
 
 import gradfold
@@ -68,8 +68,13 @@ def test_local_steps_keep_the_data_and_the_schedule_and_delay_the_callbacks(trai
 
 @pytest.mark.parametrize(
     "options",
-    [{"dropout": 0.2, "bf16": True}, exhaustive({"is_stream": True, "max_steps": 18})],
-    ids=["dropout, bfloat16, rounding", "stream"],
+    [
+        {"dropout": 0.2, "bf16": True, "flaw": "weights outside of the optimizer"}
+        | {"max_grad_norm": 0.01},
+        exhaustive({"is_stream": True, "max_steps": 18}),
+        exhaustive(EARLY | {"patience": 4}),
+    ],
+    ids=["dropout, bfloat16, clipping", "stream", "early stopping"],
 )
 def test_local_steps_have_the_same_bits_after_any_faults(training, tmp_path, name, options):
     (tmp_path / "folder").mkdir()
@@ -106,6 +111,19 @@ def test_local_steps_have_the_same_bits_after_any_faults(training, tmp_path, nam
 )
 def test_what_local_steps_cannot_serve_is_refused(training, name, options, text):
     assert text in training(name, elastic=ROUNDS, **options).start("A").refusal("A")
+
+
+def test_a_new_job_from_the_last_checkpoint_makes_no_further_step(training, name):
+    first = training(name, max_steps=9, elastic=ROUNDS).start("A")
+    first.result("A")
+    options = {"max_steps": 9, "elastic": ROUNDS, "directory": str(first.folder / "A")}
+    assert training(f"{name}-2", resumes=True, **options).start("A").result("A")["output"][0] == 9
+
+
+def test_shares_without_labels_do_not_lower_the_logged_loss(training, name):
+    options = {"flaw": "batches without labels", "max_steps": 5}
+    plain, alone = plain_and_alone(training, name, elastic=ROUNDS | {"microbatches": 6}, **options)
+    assert alone["output"][1] == pytest.approx(plain["output"][1], rel=0.03)
 
 
 def test_a_worker_with_different_local_steps_is_refused(training, name):

@@ -27,13 +27,18 @@ _WISHES = ("should_log", "should_evaluate", "should_save")
 
 GRAD_NORM = "grad_norm"  # the name in the Trainer's log, and of the metric
 
-# Computes a replica's share of a step into the gradients, and returns the loss. The arguments are
-# the script's step, that step's batches, and the share.
-ComputeShare = Callable[[int, list[Any], range], torch.Tensor]
+# Computes a replica's share of a step into the gradients. Returns the loss, or None if the share has
+# no label. The arguments are the script's step, that step's batches, and the share.
+ComputeShare = Callable[[int, list[Any], range], torch.Tensor | None]
 
 
 def _refusal(reason: str) -> TypeError:
     return TypeError(f"cannot make local steps: {reason}. Run the script without them")
+
+
+def _mean_of_finite(values: list[torch.Tensor]) -> float:
+    numbers = [number for number in map(float, values) if math.isfinite(number)]
+    return sum(numbers) / max(len(numbers), 1)
 
 
 def _objections(trainer: Any, replicas: int, first_batches: int) -> Iterator[str]:
@@ -151,13 +156,15 @@ class Rounds:
                 for step, batches in enumerate(self._steps, self._first_step):
                     state.global_step = step  # a loss may have a schedule of its own
                     shares = microbatches.split(len(batches), self.replicas)
-                    if index < len(shares):
-                        losses.append(compute(step, batches, shares[index]))
+                    loss = compute(step, batches, shares[index]) if index < len(shares) else None
+                    if loss is not None:
+                        losses.append(loss)
                         norms.append(self._clip(model))
                     replica.step()
+                    model.zero_grad()  # weights that the optimizer lacks count for the clipping
         finally:
             state.global_step = self._first_step
-        return replica.result, float(sum(losses)) / len(losses), float(sum(norms)) / len(norms)
+        return replica.result, _mean_of_finite(losses), _mean_of_finite(norms)
 
     # -- Callbacks ---------------------------------------------------------------------------------
 

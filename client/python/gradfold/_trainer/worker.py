@@ -247,8 +247,9 @@ class Worker:
         }
         if self._rounds:
             self._state["local steps"] = self._rounds.local_steps
-            self._first_step = self._rounds.number_of(self._first_step)
+            is_done = self._first_step >= count  # the last round can be short
             count = self._rounds.number_of(count - 1) + 1
+            self._first_step = count if is_done else self._rounds.number_of(self._first_step)
             options = {
                 "like": self._rounds.local_steps.like,
                 "microbatches": self._rounds.replicas,
@@ -540,10 +541,12 @@ class Worker:
         loop = self._loop
         assert loop is not None
 
-        def compute(step: int, raw: list[Any], share: range) -> torch.Tensor:
+        def compute(step: int, raw: list[Any], share: range) -> torch.Tensor | None:
             """The share is a step by itself, so the Trainer divides by its tokens."""
             own = copy.deepcopy(raw[share.start : share.stop])
             batches, items = self._prepare(step, own, len(own), self._trainer.args.device)
+            if items is not None and items == 0:
+                return None
             return self._compute(model, step, batches, range(len(own)), items, share.start)
 
         for index in loop.microbatches():
@@ -552,8 +555,8 @@ class Worker:
                 continue
             with self._log.diverted() as metrics:
                 result, loss, norm = current.run_replica(model, index, compute)
-            metrics[rounds.GRAD_NORM] = _finite_or_zero(norm)
-            loop.push(index, result, _finite_or_zero(loss), metrics=metrics)
+            metrics[rounds.GRAD_NORM] = norm
+            loop.push(index, result, loss, metrics=metrics)
             del result  # the next replica needs the memory
         if (mean_loss := loop.loss()) is not None:
             self._advise(loop)
