@@ -42,7 +42,13 @@ WORKDIR /var/lib/worker
 ENTRYPOINT ["torchrun"]
 
 # The worker in C of docs/recipes.md, for deploy/compose.c.yaml and deploy/kubernetes/elastic.yaml.
+# Python is only for a checkpoint folder that is a URL.
 FROM debian:trixie-slim AS c-worker
+RUN apt-get update && \
+    apt-get install -q -y --no-install-recommends ca-certificates python3-venv && \
+    rm -rf /var/lib/apt/lists/* /var/cache/apt/* && \
+    python3 -m venv /opt/venv && /opt/venv/bin/pip install --no-cache-dir s3fs
+ENV GRADFOLD_PYTHON=/opt/venv/bin/python3
 COPY --from=build /source/build/deb/packages/libgradfold0_*.deb /packages/
 RUN apt-get update && \
     apt-get install -q -y --no-install-recommends /packages/libgradfold0_*.deb && \

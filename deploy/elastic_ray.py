@@ -1,6 +1,6 @@
 """Runs a command as elastic workers in a Ray cluster, with a server beside this script.
 
-    python deploy/elastic_ray.py --checkpoint-dir /shared/checkpoints --workers 4 \\
+    python deploy/elastic_ray.py --checkpoint-dir s3://bucket/jobs --workers 4 \\
         gradfold worker --job chat python train.py
 
 Run it on the head node. Ray restarts the worker of a lost node elsewhere. At SIGTERM or Ctrl-C, the
@@ -102,7 +102,7 @@ def wait_for(workers: list[Any]) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0], allow_abbrev=False)
-    parser.add_argument("--checkpoint-dir", required=True, help="a folder that all nodes share")
+    parser.add_argument("--checkpoint-dir", required=True, help="a URL, or a shared directory")
     parser.add_argument("--workers", type=int, default=2, help="the largest number of workers")
     parser.add_argument("--cpus", type=int, default=1, help="CPUs for each worker")
     parser.add_argument("--gpus", type=int, default=0, help="GPUs for each worker")
@@ -113,7 +113,8 @@ def main() -> int:
 
     ray.init(address="auto", runtime_env={"working_dir": "."})
     variables = {name: value for name, value in os.environ.items() if name.startswith("GRADFOLD_")}
-    variables["GRADFOLD_CHECKPOINT_DIR"] = os.path.abspath(args.checkpoint_dir)
+    folder = args.checkpoint_dir
+    variables["GRADFOLD_CHECKPOINT_DIR"] = folder if "://" in folder else os.path.abspath(folder)
     with contextlib.ExitStack() as cleanup:
         if not variables.get("GRADFOLD_SERVER"):
             variables |= cleanup.enter_context(running_server())

@@ -3,12 +3,16 @@
 #
 # First start the server, as kustomization.yaml tells. Build the workers' image with
 # `docker build -f deploy/Dockerfile --target c-worker -t c-worker:1 .`, push it to your registry,
-# and write its name below. Then run in the top folder:
+# and write its name below. Export GRADFOLD_CHECKPOINT_DIR with a URL such as s3://bucket/jobs, and
+# the AWS_ variables that the pods need for it. Then run in the top folder:
 #
 #   gradfoldctl token new --identity deploy/kubernetes/secrets --job c-digits --for 30d --quiet |
 #     kubectl create secret generic c-digits --from-file token=/dev/stdin --dry-run=client -o yaml |
 #     kubectl apply --server-side -f -
-#   kubectl apply -f deploy/kubernetes/checkpoints.yaml -f deploy/kubernetes/elastic.yaml
+#   env | grep -E '^(GRADFOLD_CHECKPOINT_DIR=|AWS_)' |
+#     kubectl create secret generic checkpoints --from-env-file /dev/stdin --dry-run=client -o yaml |
+#     kubectl apply --server-side -f -
+#   kubectl apply -f deploy/kubernetes/elastic.yaml
 #
 # The token is valid for 30 days. To renew it, run the first command again. No worker restarts.
 #
@@ -36,7 +40,7 @@ items:
           securityContext:
             runAsNonRoot: true
             runAsUser: 1000
-            fsGroup: 1000 # the workers may read the token, and write checkpoints
+            fsGroup: 1000 # the workers may read the token
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: worker
@@ -44,20 +48,18 @@ items:
               args: [/digits.csv, "100"] # a micro-batch takes 100 ms
               env:
                 - {name: GRADFOLD_SERVER, value: "gradfold:7433"} # all pods of the headless Service
-                - {name: GRADFOLD_CHECKPOINT_DIR, value: /checkpoints}
                 - {name: GRADFOLD_TOKEN_FILE, value: /token/token}
+              envFrom:
+                - secretRef: {name: checkpoints} # the bucket's URL and credentials
               resources: # an autoscaler adds a node only for pods that request something
-                requests: {cpu: 100m, memory: 64Mi}
+                requests: {cpu: 100m, memory: 256Mi}
               securityContext:
                 readOnlyRootFilesystem: true
                 allowPrivilegeEscalation: false
                 capabilities: {drop: [ALL]}
               volumeMounts:
                 - {name: token, mountPath: /token, readOnly: true}
-                - {name: checkpoints, mountPath: /checkpoints}
           volumes:
-            - name: checkpoints
-              persistentVolumeClaim: {claimName: gradfold-checkpoints}
             - name: token
               secret: {secretName: c-digits, defaultMode: 0440}
 

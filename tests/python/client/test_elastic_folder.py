@@ -1,10 +1,14 @@
-"""The checkpoint folder. Each `with machine()` is a new server, so all but the folder is lost."""
+"""The checkpoint folder. Each `with machine()` is a new server, so all but the folder is lost.
+
+Each test runs with a directory, and with its file:// URL. test_elastic_bucket.py has S3's faults.
+"""
 
 import contextlib
 import itertools
 import os
 import shutil
 import subprocess
+import sys
 import time
 
 import pytest
@@ -21,11 +25,16 @@ def machine():
         yield client
 
 
-@pytest.fixture
-def folder(tmp_path, monkeypatch):
+@pytest.fixture(
+    params=["", pytest.param("file://", marks=pytest.mark.slow)], ids=["directory", "URL"]
+)
+def folder(request, tmp_path, monkeypatch):
     """The directory of the job named "job", which does not exist yet."""
+    if request.param:
+        pytest.importorskip("fsspec")
+    monkeypatch.setenv("GRADFOLD_PYTHON", sys.executable)
     (tmp_path / "bucket").mkdir()
-    monkeypatch.setenv("GRADFOLD_CHECKPOINT_DIR", str(tmp_path / "bucket"))
+    monkeypatch.setenv("GRADFOLD_CHECKPOINT_DIR", f"{request.param}{tmp_path}/bucket")
     return tmp_path / "bucket" / "job"
 
 
@@ -102,7 +111,7 @@ def test_a_damaged_file_is_skipped_and_written_again(folder, caplog, damage):
     train_until(7)
     newest = files(folder)[7]
     newest.write_bytes(damage(newest.read_bytes()))
-    assert train_until(7).seen[0][0] == 1 and f"'{newest}' is skipped" in caplog.text
+    assert train_until(7).seen[0][0] == 1 and f"{newest}' is skipped" in caplog.text
     assert first_step() == 7 and newest.exists()
 
 
@@ -110,7 +119,9 @@ def test_a_damaged_file_is_skipped_and_written_again(folder, caplog, damage):
 def test_an_unreadable_folder_begins_no_training(folder, fault):
     fault(folder)
     with machine() as client:
-        with pytest.raises(gradfold.InvalidArgument, match=f"checkpoint folder '{folder.parent}'"):
+        with pytest.raises(
+            gradfold.InvalidArgument, match=f"checkpoint folder '.*{folder.parent}'"
+        ):
             Worker(client, "job")
         with pytest.raises(gradfold.NotFound):
             gradfold.read_checkpoint(client, "job")
@@ -138,7 +149,7 @@ def test_a_failed_write_warns_and_the_training_continues(folder, caplog):
         worker = Worker(client, "job").run(2)
         shutil.rmtree(folder.parent)
         assert bits(worker.run(9).state) == expected(9)
-    assert f"cannot write the checkpoint of step 9 to '{folder}'" in caplog.text
+    assert f"step 9 to '{os.environ['GRADFOLD_CHECKPOINT_DIR']}/job'" in caplog.text
     assert "only the servers may have step 9" in caplog.text
 
 
@@ -243,7 +254,10 @@ def test_a_job_that_was_deleted_on_its_server_does_not_return(folder):
 def test_delete_removes_the_files_and_reaches_a_server_that_was_away(folder):
     with machine() as away, Restartable() as empty:
         Worker(away, "job").run(6)
-        options = f"--server={empty.where}", f"--checkpoint-dir={folder.parent}"
+        options = (
+            f"--server={empty.where}",
+            f"--checkpoint-dir={os.environ['GRADFOLD_CHECKPOINT_DIR']}",
+        )
         subprocess.run([f"{BUILD}/bin/gradfoldctl", "delete", *options, "job"], check=True)
         assert not files(folder) and Worker(away, "job").state["count"] == 0
 

@@ -27,7 +27,7 @@ _WISHES = ("should_log", "should_evaluate", "should_save")
 
 GRAD_NORM = "grad_norm"  # the name in the Trainer's log, and of the metric
 
-# Computes a replica's share of a step into the gradients. Returns the loss, or None if the share has
+# Adds the gradients of a replica's share of a step. Returns the loss, or None if the share has
 # no label. The arguments are the script's step, that step's batches, and the share.
 ComputeShare = Callable[[int, list[Any], range], torch.Tensor | None]
 
