@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from urllib.parse import unquote
 
 import boto3
-from moto.server import DomainDispatcherApplication, create_backend_app
+from moto.server import create_backend_app
 from werkzeug.serving import make_server
 
 SECRET = "secret-of-the-test"
@@ -37,7 +37,7 @@ class S3Server:
 
     def __init__(self):
         logging.getLogger("werkzeug").setLevel(logging.ERROR)
-        self._moto = DomainDispatcherApplication(create_backend_app, "s3")
+        self._moto = create_backend_app("s3")
         self._faults, self._is_healed = [], threading.Event()
         self._servers = [
             make_server("127.0.0.1", 0, application, threaded=True)

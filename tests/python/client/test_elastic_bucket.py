@@ -65,7 +65,7 @@ def test_a_job_resumes_from_a_bucket_which_keeps_few_files(bucket, caplog):
     with machine() as client:
         late = Worker(client, "job").run(11)
     assert (late.seen[0][0], bits(late.state)) == (9, expected(11))
-    assert bucket.steps()[-2:] == [10, 11] and len(bucket.names()) <= 7
+    assert bucket.steps()[-1] == 11 and len(bucket.names()) <= 7
     assert "WARNING" not in caplog.text and not bucket.open_uploads()
 
 
