@@ -1,0 +1,135 @@
+"""Times lora_script.py on four machines in network namespaces, for time_to_loss.
+
+The LoRA stands for one with 42 million parameters. So the links are slower by the ratio of the
+sizes, and sleeps add the CPU time of the larger one. All times that this module returns are those
+of the larger training.
+"""
+
+import dataclasses
+import os
+import re
+import runpy
+import shutil
+import statistics
+import sys
+import time
+from pathlib import Path
+
+import harness
+import members
+from sleeping_loop import JOB
+
+HERE = Path(__file__).resolve().parent
+MACHINES = STEP_BATCHES = 4
+TRAINED_PARAMETERS, LARGE_PARAMETERS = 196_608, 42_000_000
+PUSH_SECONDS = 2e-9 * LARGE_PARAMETERS  # both are from docs/recipes.md, "What rounding costs"
+MEAN_SECONDS = 43e-9 * LARGE_PARAMETERS
+TRAINING_STEPS = 2000
+WARM_UP_JOB_STEPS = 5  # the job spreads over the servers after 4, and the next step is slow
+
+
+@dataclasses.dataclass(frozen=True)
+class Setting:
+    title: str
+    mbit: float
+    step_seconds: float  # on one GPU
+    local_steps: int
+    run_seconds: float  # after these, the measurement ends
+    speed: float  # time runs so much faster: sleeps are shorter, and links are faster
+
+
+def start_with_line(cluster, machines, options):
+    first, *others = machines
+    line = first.run(cluster.first_command(*options)).printed_line()
+    for machine in others:
+        machine.run(line)
+
+
+def start_on_fixed_list(cluster, machines, options):
+    """In 0.14.0, only this gives a server on each machine."""
+    first = machines[0]
+    first.shell("gradfoldd --listen 0.0.0.0:0 --unix off --state-dir off --idle-exit 1s 2>&1")
+    token = first.shell(f"gradfoldctl token new --quiet --job {JOB}").strip()
+    for machine in machines[1:]:
+        shutil.copytree(first.folder, machine.folder, dirs_exist_ok=True)  # the identity
+    addresses = ",".join(machine.endpoint for machine in machines)
+    variables = [f"GRADFOLD_SERVER={addresses}", f"GRADFOLD_TOKEN={token}"]
+    worker = ["gradfold", "worker", "--job", JOB, *options, *cluster.program]
+    for machine in machines:
+        both = f'gradfoldd --listen {machine.endpoint} --unix off & sleep 1; exec "$@"'
+        machine.run([*variables, "bash", "-c", both, "bash", *worker])
+
+
+def save_status(machine):
+    if admin := re.search(r"gradfoldctl status (--admin \S+)", machine.output()):
+        status = machine.shell(f"gradfoldctl status {admin[1]} {JOB} 2>&1 || true")
+        machine.log.with_name("status.txt").write_text(status, "utf-8")
+
+
+def measure(setting, local_steps, baseline, model, rate, logs):
+    """Returns the time of each step since the start, and the steps that have read the state.
+
+    Args:
+        baseline: The checkout of an older version, or None.
+        logs: A folder for the machines' files and output, and for `gradfoldctl status`.
+    """
+    variables_of = runpy.run_path(str(HERE / "machines"))["variables_of"]
+    variables, start = variables_of(harness.ROOT, harness.BUILD), start_with_line
+    if baseline:
+        variables, start = variables_of(baseline, baseline / "build/release"), start_on_fixed_list
+    options = ["--rounding", "fine"]
+    if local_steps > 1:
+        options += ["--local-steps", str(local_steps)]
+    shutil.rmtree(logs, ignore_errors=True)
+    logs.mkdir()
+    gate = logs / "gate"
+    sleeps = setting.step_seconds / STEP_BATCHES, PUSH_SECONDS, MEAN_SECONDS
+    with members.Cluster(logs, variables=variables) as cluster:
+        cluster.program = [sys.executable, HERE / "sleeping_gpu.py", gate]
+        cluster.program += [seconds / setting.speed for seconds in sleeps]
+        cluster.program += [HERE / "lora_script.py", model, rate, TRAINING_STEPS]
+        machines = [cluster.add() for _ in range(MACHINES)]
+        for machine in machines:
+            machine.limit_link(setting.mbit * setting.speed * TRAINED_PARAMETERS / LARGE_PARAMETERS)
+        start(cluster, machines, options)
+        for machine in machines:
+            machine.wait_until(lambda machine=machine: "ready\n" in machine.output(), "the imports")
+        gate.touch()
+        begin = time.monotonic()
+        while time.monotonic() < begin + setting.run_seconds / setting.speed:
+            time.sleep(1)
+            for machine in machines:
+                assert not machine.has_ended(), f"the command has ended: see {machine.log}"
+        reports = sorted(report for machine in machines for report in machine.step_times())
+        ends = dict(reversed(reports))  # of the first machine that has finished the step
+        outputs = "".join(machine.output() for machine in machines)
+        save_status(machines[0])
+        return {
+            "steps": sorted((step, (end - begin) * setting.speed) for step, end in ends.items()),
+            "checkpoints": sorted(set(map(int, re.findall(r"^state (\d+)$", outputs, re.M)))),
+            "bytes": [machine.carried_bytes() for machine in machines],
+            "load": os.getloadavg()[1],
+        }
+
+
+def steady_steps(run):
+    """Returns the second half of the run, but no step of the warm-up."""
+    return run["steps"][max(WARM_UP_JOB_STEPS, (len(run["steps"]) + 1) // 2) - 1 :]
+
+
+def start_and_step(run):
+    """Returns the seconds that the start adds to a training, and those of a later step.
+
+    The step is the mean of the steady steps, with their checkpoints. The start is what the earlier
+    steps have taken beyond that.
+    """
+    (first, begin), *_, (last, end) = steady_steps(run)
+    step_seconds = (end - begin) / (last - first)
+    return max(0, begin - first * step_seconds), step_seconds
+
+
+def median_step(run):
+    steps = steady_steps(run)
+    return statistics.median(
+        (end - begin) / (step - earlier) for (earlier, begin), (step, end) in zip(steps, steps[1:])
+    )
