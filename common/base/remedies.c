@@ -2,7 +2,6 @@
 
 #include <stdio.h>
 #include <string.h>
-#include <sys/param.h>
 
 #define GAIN_MIN 0.2 /* the estimates are too rough for less */
 /* From the measurements in docs/slow-links.md. */
@@ -18,10 +17,16 @@ enum {
     LOCAL_STEPS_MAX = 32 /* more have not been tried */
 };
 
+static double larger_of(double a, double b)
+{
+    return a > b ? a : b;
+}
+
 /* The time that each worker spends on its share of the micro-batches. */
 static double for_share(const struct step_costs *costs, uint32_t microbatches, double seconds)
 {
-    return seconds * howmany(microbatches, costs->workers);
+    const uint32_t share = (microbatches + costs->workers - 1) / costs->workers;
+    return seconds * share;
 }
 
 /* A step that all workers share. The real one is shorter if the job leaves out slow links. */
@@ -29,7 +34,7 @@ static double shared_step_s(const struct step_costs *costs)
 {
     const double own_s =
         for_share(costs, costs->microbatches, costs->microbatch_s + costs->adding_s);
-    return MAX(costs->step_s, own_s + costs->exchange_s + costs->update_s);
+    return larger_of(costs->step_s, own_s + costs->exchange_s + costs->update_s);
 }
 
 static double step_with_rounding_s(const struct step_costs *costs)
@@ -51,7 +56,7 @@ static double step_with_microbatches_s(const struct step_costs *costs, uint32_t 
 /* Sets *local_steps to the fewest that make the exchange small. */
 static double step_with_local_steps_s(const struct step_costs *costs, uint32_t *local_steps)
 {
-    const uint32_t present = MAX(costs->local_steps, 1);
+    const uint32_t present = costs->local_steps > 1 ? costs->local_steps : 1;
     const double computing_s = for_share(costs, costs->microbatches, costs->microbatch_s);
     const double once_s =
         costs->exchange_s + for_share(costs, costs->microbatches, costs->adding_s);
@@ -87,7 +92,8 @@ static double add_sentence(char text[static REMEDIES_TEXT_MAX], const char *reme
 double remedies_describe(const struct step_costs *costs, char text[static REMEDIES_TEXT_MAX])
 {
     const double step_s = costs->step_s;
-    const uint32_t microbatches = MAX(costs->workers, MICROBATCHES_MIN);
+    const uint32_t microbatches =
+        costs->workers > MICROBATCHES_MIN ? costs->workers : MICROBATCHES_MIN;
     char remedy[80];
     uint32_t local_steps;
     double saved_s[4];
@@ -110,5 +116,5 @@ double remedies_describe(const struct step_costs *costs, char text[static REMEDI
     saved_s[2] = add_sentence(text, remedy, ", but learn less in each step", step_s, local_s);
 
     saved_s[3] = add_sentence(text, "One machine alone", "", step_s, step_alone_s(costs));
-    return MAX(MAX(saved_s[0], saved_s[1]), MAX(saved_s[2], saved_s[3]));
+    return larger_of(larger_of(saved_s[0], saved_s[1]), larger_of(saved_s[2], saved_s[3]));
 }
