@@ -22,7 +22,7 @@ from sleeping_loop import JOB
 HERE = Path(__file__).resolve().parent
 MACHINES = STEP_BATCHES = 4
 TRAINED_PARAMETERS, LARGE_PARAMETERS = 196_608, 42_000_000
-PUSH_SECONDS = 2e-9 * LARGE_PARAMETERS  # both are from docs/recipes.md, "What rounding costs"
+PUSH_SECONDS = 2e-9 * LARGE_PARAMETERS  # both are from docs/slow-links.md, on rounding
 MEAN_SECONDS = 43e-9 * LARGE_PARAMETERS
 TRAINING_STEPS = 2000
 WARM_UP_JOB_STEPS = 5  # the job spreads over the servers after 4, and the next step is slow
