@@ -134,8 +134,8 @@ bool members_need_server(const struct core *core, uint64_t now_ms)
         return true;
     if (core->members.own.stage == STAGE_WAITING)
         return false;
-    for (const struct job *job = NULL; (job = core_next_job(core, job)) != NULL;) {
-        const struct elastic_job *elastic = job->elastic;
+    list_each (link, &core->jobs) {
+        const struct elastic_job *elastic = list_entry(link, struct job, link)->elastic;
         if (elastic == NULL)
             continue;
         if (is_used_by_worker(elastic, now_ms))
