@@ -89,7 +89,10 @@ def describe(error):
 
 def open_file_system(url):
     """Raises OSError, but none that would say that the URL has no files."""
-    protocol = url.partition("://")[0]
+    protocol, _, path = url.partition("://")
+    if protocol in PACKAGES and path.startswith("/"):
+        # With an empty variable, s3://$BUCKET/jobs would be a stranger's bucket "jobs".
+        raise OSError("the URL names no bucket")
     try:
         import fsspec
 
@@ -141,8 +144,15 @@ class Helper:
             data = self._files.cat_file(path, start=start, end=min(start + READ_BYTES, size))
             self._channel.send(DATA, payload=data)
 
+    def _write_in_equal_parts(self, data, part_bytes):
+        """s3fs sends all that it has as one part, and Cloudflare's R2 refuses unequal parts."""
+        while data:
+            room = part_bytes - self._upload.tell() % part_bytes
+            self._upload.write(data[:room])
+            data = data[room:]
+
     def _write(self, path, size, mode):
-        """`with` would commit a short file after an exception: see findings/README.md."""
+        """Uses no `with`, because of findings/s3fs_commits_half_a_file.sh."""
         part_bytes = min(max(size // 32, PART_BYTES_MIN), PART_BYTES_USUAL_MAX)
         part_bytes = max(part_bytes, size // PARTS_MAX + MIB) // MIB * MIB
         if mode == WRITE_UNIQUE and self._has_directories:
@@ -153,7 +163,7 @@ class Helper:
             kind, _, _, data = self._channel.receive()
             if kind == COMMIT:
                 break
-            self._upload.write(data)
+            self._write_in_equal_parts(data, part_bytes)
         self._upload.close()
         if mode == WRITE_NEW and self._files.exists(path):
             raise FileExistsError("the file exists")

@@ -33,12 +33,14 @@ class S3Server:
     """Attributes:
     variables: The environment with which a client reaches the server.
     client: A client of boto3, which no fault hits.
+        part_sizes: The bytes of each part that was uploaded.
     """
 
     def __init__(self):
         logging.getLogger("werkzeug").setLevel(logging.ERROR)
         self._moto = create_backend_app("s3")
         self._faults, self._is_healed = [], threading.Event()
+        self.part_sizes = []
         self._servers = [
             make_server("127.0.0.1", 0, application, threaded=True)
             for application in (self._answer, self._moto)
@@ -82,6 +84,8 @@ class S3Server:
                 fault.hits += 1
                 environment["wsgi.input"].read(int(environment.get("CONTENT_LENGTH") or 0))
                 return self._refuse(fault.code, start_response)
+        if method == "PUT" and "partNumber" in request:
+            self.part_sizes.append(int(environment["CONTENT_LENGTH"]))
         return self._moto(environment, start_response)
 
     def _refuse(self, code, start_response):

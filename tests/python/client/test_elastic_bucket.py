@@ -93,8 +93,9 @@ def test_a_worker_in_c_resumes_from_a_bucket(bucket):
         ("s3://{}/jobs", ("ExpiredToken", "GET", "list-type"), "ExpiredToken"),
         ("s3://{}/jobs", ("AccessDenied", "GET", ".safetensors"), "cannot read the checkpoint 's3"),
         ("s3://user:password@{}/jobs", None, "must have no password"),
+        ("s3:///{}/jobs", None, "names no bucket"),
     ],
-    ids=["bucket", "bucket alone", "prefix", "listing", "token", "download", "password"],
+    ids=["bucket", "bucket alone", "prefix", "listing", "token", "download", "password", "empty"],
 )
 def test_a_wrong_url_or_a_refusal_begins_no_training(bucket, caplog, url, fault, text):
     if fault:
@@ -211,6 +212,22 @@ def test_export_import_and_delete_take_urls(bucket):
         assert bits(Worker(client, "copy", checkpoint_dir="").run(7).state) == expected(7)
         assert ctl("delete", where, f"--checkpoint-dir={bucket.url}", "job").returncode == 0
     assert first_step() == 0
+
+
+def test_all_parts_of_an_export_but_the_last_have_one_size(bucket):
+    """Cloudflare's R2 refuses any other upload."""
+    state = {f"w{index}": np.ones(200_001 + index, "f4") for index in range(25)}
+    with Restartable() as server, gradfold.connect(server.where) as client:
+        loop = gradfold.ElasticLoop(client, "job", state, LIKE, 1, checkpoint_dir="")
+        for _ in loop.steps(1):
+            for index in loop.microbatches():
+                loop.push(index, LIKE)
+            loop.mean()
+        where, file = f"--server={server.where}", f"{bucket.url}/model.safetensors"
+        assert ctl("export", where, "job", file).returncode == 0
+        first, second, _ = bucket.part_sizes
+        assert first == second
+        assert ctl("import", where, "copy", file).returncode == 0
 
 
 def test_a_missing_python_or_package_names_the_remedy(bucket, tmp_path):
