@@ -416,8 +416,8 @@ static enum exit_status delete_files(const struct command_line *line, const char
     if ((directory == NULL || directory[0] == '\0') && usual != NULL && usual[0] != '\0')
         print_failure(STATUS_DONE,
                       "the files of job '%s' stay, so it can return. To remove them, add "
-                      "--checkpoint-dir '%s'",
-                      job, usual);
+                      "--checkpoint-dir \"$" CHECKPOINT_DIR_VARIABLE "\"",
+                      job);
     if (directory == NULL || directory[0] == '\0')
         return STATUS_DONE;
     if (job_folder_init(&folder, directory, job, &(struct storage_options){NULL, NULL}) != 0) {

@@ -245,6 +245,13 @@ static bool take_answer(struct loop_job *job, struct server_view *server)
         /* GF_NOT_FOUND: the run has a tombstone there, which the next health check brings. */
         server->is_registered = code == GF_OK && job->has_state;
         server->used_run = code == GF_OK ? job->run : server->used_run;
+        server->check.has_lost_race = false;
+        server->check.due_ms = 0;
+    } else if (server->check.is_registration && code == GF_CONFLICT &&
+               !server->check.has_lost_race) {
+        /* A new run has taken the name since the health check. It gives the name back only while it
+         * has fewer steps, so the next check must come at once. */
+        server->check.has_lost_race = true;
         server->check.due_ms = 0;
     } else if (code == GF_OK) {
         take_report(job, server, call_response(op)->health_check);

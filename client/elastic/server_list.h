@@ -64,6 +64,7 @@ struct server_view {
     struct {
         gf_op *op;            /* the request that has no answer yet; NULL: none */
         bool is_registration; /* `op` is a CreateJob, and not a health check */
+        bool has_lost_race;   /* the last registration was refused, because a run had the name */
         bool was_usable;      /* what the last health check has told the server */
         uint64_t due_ms;      /* when the next health check is sent */
     } check;
