@@ -22,6 +22,7 @@ enum {
     BUFFER_BYTES = 1 << 20,
     POLL_MS = 100,
     STALL_MS = 10000,
+    CANCEL_MS = 2000, /* a task that is cancelled needs a tenth of a second on an idle machine */
     LEAVING_WRITE_MS =
         3000, /* so long may a whole write delay the upload of a worker that leaves */
     STREAMING_STALL_MS_MAX = 60000,
@@ -221,8 +222,6 @@ static int await_write_task(struct file_stream *stream, short events)
         folder->has_hung = waited_ms >= limit_ms;
         stream->has_given_up = folder->has_hung || job->failure.code == GF_CLIENT_CANCELLED;
     }
-    if (stream->has_given_up) /* so that the next write can begin */
-        storage_cancel(folder->files.storage);
     return 0;
 }
 
@@ -278,6 +277,14 @@ static bool take_task_result(struct file_stream *stream)
     return true;
 }
 
+/* The next write may follow at once, as that of a result does. It needs the end of this task. */
+static void cancel_write_task(struct loop_folder *folder)
+{
+    struct pollfd channel = {.fd = folder->channel, .events = POLLIN};
+    if (folder->channel >= 0 && storage_cancel(folder->files.storage))
+        poll(&channel, 1, CANCEL_MS);
+}
+
 /* Returns NULL, or why the file was not written. */
 static const char *stream_file(struct file_stream *stream, const gf_state *state,
                                struct error *error)
@@ -294,6 +301,8 @@ static const char *stream_file(struct file_stream *stream, const gf_state *state
      * later chance, so it waits for an earlier one that is only slow. */
     if (folder->channel >= 0 && !folder->has_hung && stream->turn == WRITE_LAST)
         await_write_task(stream, 0);
+    if (stream->has_given_up)
+        cancel_write_task(folder);
     if (folder->channel >= 0) {
         if (!take_task_result(stream))
             return "an earlier write has not ended";
@@ -310,6 +319,8 @@ static const char *stream_file(struct file_stream *stream, const gf_state *state
         return error->message;
     shutdown(folder->channel, SHUT_WR);
     await_write_task(stream, 0);
+    if (stream->has_given_up)
+        cancel_write_task(folder);
     const bool has_ended = take_task_result(stream);
     if (has_ended && stream->result.failure == 0)
         return NULL;

@@ -145,10 +145,12 @@ void storage_release(struct storage *storage)
     free(storage);
 }
 
-void storage_cancel(struct storage *storage)
+bool storage_cancel(struct storage *storage)
 {
-    if (storage != NULL && storage->bucket != NULL)
-        bucket_cancel(storage->bucket);
+    if (storage == NULL || storage->bucket == NULL)
+        return false;
+    bucket_cancel(storage->bucket);
+    return true;
 }
 
 int storage_list(struct storage *storage, const char *directory, storage_visit *visit,

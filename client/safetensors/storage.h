@@ -50,8 +50,9 @@ struct storage *storage_open(const char *place, const struct storage_options *op
 struct storage *storage_hold(struct storage *storage);
 void storage_release(struct storage *storage);
 
-/* Ends an operation on a bucket for which a different thread waits. A system call cannot be ended. */
-void storage_cancel(struct storage *storage);
+/* Ends an operation on a bucket for which a different thread waits. Returns false for directories,
+ * because a system call cannot be ended. */
+bool storage_cancel(struct storage *storage);
 
 /* ENOENT: there is no such directory. visit NULL: only tests that it can be listed. */
 int storage_list(struct storage *storage, const char *directory, storage_visit *visit,

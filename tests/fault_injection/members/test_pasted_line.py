@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from harness import BUILD, SUPPORT
 from members import Cluster, expect_status_0, with_options
+from pages import pasted
 from sleeping_loop import JOB
 
 pytestmark = pytest.mark.slow
@@ -222,6 +223,33 @@ def test_machines_with_one_mapped_port_name_their_public_address(cluster):
     first.kill()
     third.run(line).train(3)
     cluster.expect_oracle([second, third])
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        pasted("docs/machines.md", "7433 python train.py"),
+        pasted("docs/machines.md", "--public-address"),
+        pasted("docs/machines.md", "tailscale ip"),
+    ],
+    ids=["plain", "mapped port", "Tailscale"],
+)
+def test_the_commands_of_the_guide_start_a_job_of_two_machines(cluster, command):
+    """Functions of the shell stand for tailscale and ssh."""
+
+    def for_this_job(text):
+        text = text.replace("python train.py", shlex.join(map(str, cluster.program)))
+        return text.replace("--job chat", f"--job {JOB}").replace(
+            "203.0.113.7:41022", first.endpoint
+        )
+
+    first, second = add(cluster, 2)
+    if "--public-address" in command:
+        first.map_port()
+    first.run(["bash", "-c", f"tailscale() {{ echo {first.address}; }}\n{for_this_job(command)}"])
+    sending = for_this_job(pasted("docs/machines.md", "| ssh other"))
+    line = first.train().shell(f"ssh() {{ cat; }}\n{sending}")
+    cluster.expect_oracle([first, second.run(["sh", "-c", line]).train()])
 
 
 def test_sigterm_of_the_coordinator_causes_no_failover(cluster):

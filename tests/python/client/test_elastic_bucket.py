@@ -6,9 +6,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import network
 import numpy as np
 import pytest
 from harness import BUILD, SUPPORT, Restartable
+from pages import pasted
 from server import SCALE, wait_until
 from test_elastic import LIKE, Worker, bits, expected
 from test_elastic_folder import first_step, machine, train_until
@@ -167,6 +169,15 @@ for step in loop.steps(1):
         loop.push(index, np.ones(1))
     state["w"] += loop.mean()[0]
 """
+
+
+def test_the_command_of_the_guide_saves_to_the_bucket(bucket, tmp_path):
+    _, command = pasted("docs/fault-tolerance.md", "s3://my-bucket").splitlines()
+    (tmp_path / "train.py").write_text(LARGE_WORKER.replace("10_000_000", "10"))
+    variables = network.environment(tmp_path) | bucket.variables | {"CUDA_VISIBLE_DEVICES": ""}
+    words = command.replace("my-bucket", bucket.name).replace("chat", "job").split()
+    subprocess.run(words, cwd=tmp_path, env=variables, check=True, timeout=60 * SCALE)
+    assert bucket.steps() == [1]
 
 
 def test_the_upload_of_a_killed_worker_is_aborted(bucket):

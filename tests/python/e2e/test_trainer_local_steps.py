@@ -123,7 +123,7 @@ def test_a_new_job_from_the_last_checkpoint_makes_no_further_step(training, name
 def test_shares_without_labels_do_not_lower_the_logged_loss(training, name):
     options = {"flaw": "batches without labels", "max_steps": 5}
     plain, alone = plain_and_alone(training, name, elastic=ROUNDS | {"microbatches": 6}, **options)
-    assert alone["output"][1] == pytest.approx(plain["output"][1], rel=0.03)
+    assert alone["output"][1] == pytest.approx(plain["output"][1], rel=0.01)
 
 
 def test_a_worker_with_different_local_steps_is_refused(training, name):

@@ -19,6 +19,7 @@ import mounts
 import network
 import pytest
 from harness import BUILD, SUPPORT
+from pages import pasted
 from server import wait_until
 
 import gradfold
@@ -203,7 +204,9 @@ def test_a_script_that_joins_no_job_is_named(monkeypatch, running, caplog):
     monkeypatch.setattr(worker, "_JOINING_SECONDS", 0)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     monkeypatch.setenv("GRADFOLD_SERVER", running.unix)
-    assert worker._run_workers("none", [sys.executable, "-c", "pass"], lambda _: None) == 1
+    command = [sys.executable, "-c", "pass"]
+    with contextlib.closing(worker.Presence("none", running.unix, None)) as presence:
+        assert worker._run_workers("none", command, presence, lambda _: None) == 1
     assert "has not joined the job yet" in caplog.text
 
 
@@ -318,6 +321,18 @@ def test_a_resumed_worker_whose_folder_takes_no_file_is_an_error(start, tmp_path
     assert start(*words, OWN_LOOP.replace("10**6", "3")).status() == 0
     resumed = start(*words, OWN_LOOP, home="second", **mount)
     assert resumed.status() == 1 and "cannot write the first checkpoint" in resumed.output()
+
+
+@pytest.mark.slow
+def test_the_command_for_local_steps_reaches_the_trainer_and_further_machines(start, tmp_path):
+    command = pasted("docs/slow-links.md", "--local-steps 8").replace("0.0.0.0:7433", "127.0.0.1:0")
+    words = command.replace("train.py", "trains.py out go").split()
+    training = start(*words[words.index("--listen") :])
+    assert training.status() == 0
+    assert re.findall(r"^step (\d+)", training.output(), re.M) == ["4", "8"]  # two short epochs
+    line = ["gradfold", "line", "--job", "chat", "--show-secret"]
+    printed = subprocess.check_output(line, env=network.environment(tmp_path / "home"), text=True)
+    assert "--rounding fine --local-steps 8" in printed
 
 
 @pytest.mark.slow

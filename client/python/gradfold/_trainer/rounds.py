@@ -36,9 +36,9 @@ def _refusal(reason: str) -> TypeError:
     return TypeError(f"cannot make local steps: {reason}. Run the script without them")
 
 
-def _mean_of_finite(values: list[torch.Tensor]) -> float:
+def _mean_of_finite(values: list[torch.Tensor]) -> float | None:
     numbers = [number for number in map(float, values) if math.isfinite(number)]
-    return sum(numbers) / max(len(numbers), 1)
+    return sum(numbers) / len(numbers) if numbers else None
 
 
 def _objections(trainer: Any, replicas: int, first_batches: int) -> Iterator[str]:
@@ -147,8 +147,11 @@ class Rounds:
 
     def run_replica(
         self, model: Any, index: int, compute: ComputeShare
-    ) -> tuple[Any, float, float]:
-        """Returns what the replica pushes, its mean loss, and the mean norm of its gradients."""
+    ) -> tuple[Any, float | None, float | None]:
+        """Returns what the replica pushes, its mean loss, and the mean norm of its gradients.
+
+        The means are None if the replica has had no label.
+        """
         state = self._trainer.state
         losses, norms = [], []
         try:

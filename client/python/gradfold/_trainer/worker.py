@@ -555,17 +555,19 @@ class Worker:
                 continue
             with self._log.diverted() as metrics:
                 result, loss, norm = current.run_replica(model, index, compute)
-            metrics[rounds.GRAD_NORM] = norm
+            if norm is not None:
+                metrics[rounds.GRAD_NORM] = norm
             loop.push(index, result, loss, metrics=metrics)
             del result  # the next replica needs the memory
-        if (mean_loss := loop.loss()) is not None:
+        metrics = loop.metrics()  # a round may have no loss, but only a lost one has no tokens
+        if metrics:
             self._advise(loop)
         mean = loop.mean()
-        self._is_lost = self._is_muted = mean_loss is None
-        if mean_loss is not None:
+        self._is_lost = self._is_muted = not metrics
+        if metrics:
             current.local_steps.update(mean, current.n_steps, step_scheduler=False)
-            current.grad_norm = loop.metrics()[rounds.GRAD_NORM]
-            self._log.add_steps(current.n_steps, mean_loss, loop.metrics(), current.busy_replicas)
+            current.grad_norm = metrics.get(rounds.GRAD_NORM, 0.0)
+            self._log.add_steps(current.n_steps, loop.loss() or 0.0, metrics, current.busy_replicas)
             self._note_reporter(loop)
 
     def _run_step(self, model: Any, items: Any) -> None:
