@@ -6,7 +6,6 @@ import os
 import re
 import resource
 import shutil
-import socket
 import struct
 import subprocess
 import tempfile
@@ -16,6 +15,7 @@ from pathlib import Path
 import pytest
 import wire
 from case import ServerCase, push_message, tensor
+from ports import reserve_port
 from server import Server, binary, has_sanitizer, wait_until
 from shared import SharedCase
 from wire import ACCEPTED, DUPLICATE, OK, UNAVAILABLE
@@ -99,8 +99,8 @@ class HangingDefaultState(ServerCase):
         folder = tempfile.TemporaryDirectory(prefix="gradfold-")
         self.addCleanup(folder.cleanup)
         self.switch = Path(folder.name, "hangs")
-        with socket.create_server(("127.0.0.1", 0)) as probe:  # port 0 would mean no state
-            listen = [f"127.0.0.1:{probe.getsockname()[1]}"]
+        # The server has no state with port 0, and none if a stranger has its port for a moment.
+        listen = [f"127.0.0.1:{reserve_port()}"]
         environment = {**hanging_disk(), "GRADFOLD_TEST_WRITES_HANG": str(self.switch)}
         self.server = Server("--io-threads", "2", listen=listen, environment=environment).start()
         self.addCleanup(self.server.kill)
@@ -109,8 +109,7 @@ class HangingDefaultState(ServerCase):
     def begin_write(self):
         """Returns the id of a request whose record cannot be written."""
         self.switch.touch()
-        # The default state of this port may have the jobs of an earlier run, which need no record.
-        spec = wire.new("JobSpec", name=f"job-{os.urandom(8).hex()}", world_size=1)
+        spec = wire.new("JobSpec", name="job", world_size=1)
         waiting = self.conn.send("create_job", spec=spec)
         wait_until(lambda: self.switch.stat().st_size > 0, "a write that hangs")
         return waiting

@@ -68,7 +68,7 @@ class Floods(unittest.TestCase):
         for sock in socks:
             poll.register(sock, select.POLLRDHUP)
         wait_until(lambda: len(poll.poll(0)) >= count, "the replaced connections")
-        self.assertIn("too many clients", self.server.log())
+        wait_until(lambda: "too many clients" in self.server.log(), "the warning, which follows")
         self.assertNotIn("no Hello in time", self.server.log())
 
     def test_newcomers_do_not_replace_a_client_that_has_an_answer(self):
