@@ -36,6 +36,7 @@ static struct machine {
     struct process *command;                    /* NULL: none has run */
     bool has_started_worker;
     bool is_leaving;
+    uint64_t loads_until; /* the script needs so long to load its model */
 
     /* members.json */
     gf_member_info known[ADDRESSES_MAX];
@@ -141,7 +142,8 @@ static void *command_main(void *data)
             machine->n_known = status.n_others;
             machine->has_seen_step = status.has_seen_step;
         }
-        if (status.may_start && !machine->has_started_worker && !machine->is_leaving) {
+        const bool may_start = status.may_start && virtual_now() >= machine->loads_until;
+        if (may_start && !machine->has_started_worker && !machine->is_leaving) {
             trainer_start(machine->number);
             machine->has_started_worker = true;
         }
@@ -399,7 +401,7 @@ static void plan_machines(void)
          with_slow_link);
 }
 
-/* The pasted lines may come before the first command. */
+/* The pasted lines may come before the first command, and their workers before the first one. */
 static void begin_job(void)
 {
     const unsigned first_started = (unsigned)any_below(world.n_hosts);
@@ -407,6 +409,7 @@ static void begin_job(void)
         struct machine *machine = &machines[(first_started + i) % world.n_hosts];
         if (machine != machines)
             snprintf(machine->line, sizeof machine->line, ",%s", machines[0].address);
+        machine->loads_until = virtual_now() + any_below(2) * any_below(10 * SECOND);
         start_command(machine);
         task_sleep(any_below(3 * SECOND));
     }
