@@ -4,9 +4,9 @@
 import unittest
 
 import wire
-from raw_member import JOINED, LEFT, WAITING, announce, member
-from raw_training import succeed
-from server import wait_until
+from raw_member import JOINED, LEAVING, LEFT, WAITING, announce, member
+from raw_training import RawTraining, succeed
+from server import Server, wait_until
 from test_tls import SecureConnection, SecureServer
 from test_tokens import narrow
 
@@ -66,3 +66,24 @@ class Announcements(unittest.TestCase):
         for own, known in (member(0, "a:1"), []), (member(1, "a" * 128), []), (many[0], many):
             answer = connection.call("health_check", job="job", member=own, known=known)
             self.assertEqual(answer.code, wire.INVALID_ARGUMENT)
+
+
+class Handover(unittest.TestCase):
+    def test_a_leaving_coordinator_completes_a_step_that_a_worker_has_started(self):
+        server = self.enterContext(Server())
+        training, own = RawTraining(server, "job"), server.connect()
+        self.addCleanup(training.close)
+        self.addCleanup(own.close)
+        early, late = training.connect(), training.connect()
+        paths = [wire.new("ServerPath", server=7, stage=JOINED)]
+
+        def ask_for_step(worker):
+            options = {"servers": [7], "paths": paths, "chunks": 1, "state_hash": 1}
+            return training.claim(worker, wire.WANT_STEP, **options).result.order
+
+        announce(own, member(1, "own:1"))
+        self.assertEqual(ask_for_step(early), wire.START)
+        announce(own, member(1, "own:1", LEAVING))
+        self.assertEqual(ask_for_step(late), wire.START)
+        training.train(1)
+        self.assertEqual([ask_for_step(early), ask_for_step(late)], [wire.MOVE] * 2)
