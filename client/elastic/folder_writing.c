@@ -1,8 +1,9 @@
 /* Writes a checkpoint to the checkpoint folder. See elastic/folder.h.
  *
- * A system call on a mount or a request to a bucket can hang forever, and the state is only borrowed. So the program's thread
- * streams the file through a socket to a thread that does nothing but those calls. That needs
- * no copy of the state, and the program's thread can give up at any time. */
+ * A system call on a mount or a request to a bucket can hang forever, and the state is only
+ * borrowed. So the program's thread streams the file through a socket to a thread that does nothing
+ * but those calls. That needs no copy of the state, and the program's thread can give up at any
+ * time. */
 #include <errno.h>
 #include <poll.h>
 #include <signal.h>
@@ -277,7 +278,8 @@ static bool take_task_result(struct file_stream *stream)
     return true;
 }
 
-/* The next write may follow at once, as that of a result does. It needs the end of this task. */
+/* Waits for the cancelled task to end, because only one write runs at a time, and a worker repeats
+ * the write of a result at once. */
 static void cancel_write_task(struct loop_folder *folder)
 {
     struct pollfd channel = {.fd = folder->channel, .events = POLLIN};
