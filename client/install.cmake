@@ -1,5 +1,6 @@
 # `cmake --install` installs the programs, the shared and the static library, the headers, and the
-# files of pkg-config and find_package. A component is a Debian package (deploy/package.cmake).
+# files of pkg-config and find_package. A component is a Debian package: see
+# deploy/packaging/package.cmake.
 
 install(TARGETS gradfoldd RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR} COMPONENT gradfoldd)
 install(TARGETS gradfoldctl RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR} COMPONENT gradfoldctl)
@@ -14,14 +15,14 @@ install(FILES LICENSE DESTINATION ${CMAKE_INSTALL_DOCDIR} COMPONENT unpackaged)
 # the help of COMMAND during the installation, so a build for a different CPU does not run programs.
 function(gradfold_manual program section component command)
     set(page ${CMAKE_BINARY_DIR}/${program}.${section})
-    install(CODE "execute_process(COMMAND \"${CMAKE_SOURCE_DIR}/deploy/manual\" ${section}
+    install(CODE "execute_process(COMMAND \"${CMAKE_SOURCE_DIR}/deploy/packaging/manual\" ${section}
         \"${command}\" OUTPUT_FILE \"${page}\" COMMAND_ERROR_IS_FATAL ANY)"
         COMPONENT ${component})
     install(FILES ${page} DESTINATION ${CMAKE_INSTALL_MANDIR}/man${section} COMPONENT ${component})
 endfunction()
 
 function(gradfold_completion program component)
-    install(FILES deploy/completion.bash RENAME ${program} COMPONENT ${component}
+    install(FILES deploy/packaging/completion.bash RENAME ${program} COMPONENT ${component}
         DESTINATION ${CMAKE_INSTALL_DATADIR}/bash-completion/completions)
 endfunction()
 

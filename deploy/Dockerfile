@@ -2,8 +2,8 @@
 #
 #   docker build -f deploy/Dockerfile -t gradfoldd .
 #
-# The first stage builds the Debian packages, the others install them. With `--target worker`, the
-# image has PyTorch and starts torchrun instead. deploy/compose.yaml runs both images.
+# The first stage builds the Debian packages, the others install them. `--target` chooses an image
+# for workers: c-dev has the C library, c-worker the example in C, and worker PyTorch and torchrun.
 
 FROM debian:trixie-slim AS build
 COPY deploy/install-deps /source/deploy/install-deps
@@ -41,7 +41,7 @@ USER 1000:1000
 WORKDIR /var/lib/worker
 ENTRYPOINT ["torchrun"]
 
-# The worker in C of docs/recipes.md, for deploy/compose.c.yaml and deploy/kubernetes/elastic.yaml.
+# The worker in C of docs/recipes.md, for deploy/compose.yaml and deploy/kubernetes/elastic.yaml.
 # Python is only for a checkpoint folder that is a URL.
 FROM debian:trixie-slim AS c-worker
 RUN apt-get update && \

@@ -26,7 +26,7 @@ def help_texts(program):
     found = shutil.which(program, path=path.lstrip(os.pathsep))
     if found is None:
         raise PluginError(f"cannot find '{program}' in PATH: run `pip install -e .`")
-    return subprocess.check_output([ROOT / "deploy/manual", "markdown", found], text=True)
+    return subprocess.check_output([ROOT / "deploy/packaging/manual", "markdown", found], text=True)
 
 
 def source(name):

@@ -60,7 +60,7 @@ jobs:
       - name: Check that the tag is the version
         run: grep -Fx "VERSION = \"${GITHUB_REF_NAME#v}\"" client/python/gradfold/_version.py
       - run: deploy/install-deps --package --wheels
-      - run: deploy/wheels && tests/deploy/wheels_test.py Files Machines
+      - run: deploy/packaging/wheels && tests/deploy/wheels_test.py Files Machines
       - run: cmake --preset deb && cmake --build --preset deb
       - run: mkdir files
       - run: cp build/wheels/*.whl build/wheels/sources/* build/deb/packages/*.deb files

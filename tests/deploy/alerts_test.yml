@@ -1,6 +1,6 @@
-# Unit tests of deploy/alerts.yml, for `promtool test rules`.
+# Unit tests of deploy/monitoring/alerts.yml, for `promtool test rules`.
 rule_files:
-  - ../../deploy/alerts.yml
+  - ../../deploy/monitoring/alerts.yml
 evaluation_interval: 10s
 
 tests:

@@ -23,7 +23,7 @@ from server import wait_until
 pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(3600)]
 
 BASE_IMAGE = "debian:trixie-slim"
-COMPOSE = "docker compose -f deploy/compose.yaml"
+COMPOSE = "docker compose -f deploy/torchrun/compose.yaml"
 STEPS = 3000  # in place of the 10000 of the recipes
 WAIT_TIMEOUT_SECONDS = 600
 SERVER_MB_MAX = 20  # that the server and the tool may add to Debian's image
@@ -166,7 +166,7 @@ def images(engine):
             docker = shlex.join(engine.client)
             copy = f"{docker} save {BASE_IMAGE} | {docker} exec -i {builder.name} docker load"
             run("bash", "-c", copy)
-            builder.sh(f"{COMPOSE} build && docker compose -f deploy/compose.c.yaml build")
+            builder.sh(f"{COMPOSE} build && docker compose -f deploy/compose.yaml build")
             builder.sh("docker build -f deploy/Dockerfile --target c-dev -t gradfold-c-dev .")
             builder.sh("docker build -f deploy/Dockerfile --target worker -t gradfold-worker .")
             builder.sh("docker image prune --force")
@@ -271,22 +271,22 @@ def test_compose_with_workers_in_c_fails_for_an_error_but_not_for_a_killed_worke
     host.sh(pasted("docs/deploy.md", "export --force c-digits"))
     host.sh("grep -q '\"weights\":' c-digits.safetensors")
 
-    compose = "docker compose -f deploy/compose.c.yaml"
+    compose = "docker compose -f deploy/compose.yaml"
     alone = host.sh(f"{compose} down --volumes && {compose} run --rm worker /digits.csv")
     assert weights_in(log) == 5 * weights_in(alone) != []
 
-    host.sh("sed s,/digits.csv,/missing.csv, deploy/compose.c.yaml >deploy/broken.yaml")
-    broken = up.replace("deploy/compose.c.yaml", "deploy/broken.yaml").replace("--build", "")
+    host.sh("sed s,/digits.csv,/missing.csv, deploy/compose.yaml >deploy/broken.yaml")
+    broken = up.replace("deploy/compose.yaml", "deploy/broken.yaml").replace("--build", "")
     assert "status 2" in host.sh(f"set +e; {broken} echo status $?")
 
 
 def test_compose_with_workers_in_c_keeps_the_training_when_servers_lose_their_volumes(new_host):
     host = new_host()
-    compose = "docker compose -f deploy/compose.c.yaml"
+    compose = "docker compose -f deploy/compose.yaml"
     undisturbed = host.sh(f"{compose} run --rm worker /digits.csv && {compose} down --volumes")
 
     # Slower micro-batches leave time for three losses.
-    host.sh("""sed -i 's/"100"]/"500"]/' deploy/compose.c.yaml""")
+    host.sh("""sed -i 's/"100"]/"500"]/' deploy/compose.yaml""")
     up = pasted("docs/deploy.md", "--scale worker=5").replace("--build", "")
     host.sh(f"(set +e; {up} echo $? >/tmp/status) >/tmp/log 2>&1 &")
     host.wait_for("grep 'step 20:' /tmp/log || test -e /tmp/status")
@@ -305,7 +305,7 @@ def test_compose_with_workers_in_c_keeps_the_training_when_servers_lose_their_vo
 
 def test_compose_with_workers_in_c_resumes_after_the_loss_of_all_containers(new_host):
     host = new_host()
-    compose = "docker compose -f deploy/compose.c.yaml"
+    compose = "docker compose -f deploy/compose.yaml"
     undisturbed = host.sh(f"{compose} run --rm worker /digits.csv && {compose} down --volumes")
 
     host.sh(f"{compose} up --detach --scale worker=3 worker")
@@ -381,7 +381,7 @@ def test_compose_resumes_after_a_killed_worker_with_the_undisturbed_weights(new_
 
 
 def test_the_variant_for_gpus_asks_the_engine_for_one(new_host):
-    logged = new_host().sh(f"! {COMPOSE} -f deploy/compose.gpu.yaml up --no-deps worker0")
+    logged = new_host().sh(f"! {COMPOSE} -f deploy/torchrun/compose.gpu.yaml up --no-deps worker0")
     assert 'could not select device driver "nvidia"' in logged
 
 
@@ -406,7 +406,7 @@ def test_the_installation_with_pip(engine):
 
 
 def test_the_installation_without_root(engine):
-    install = pasted("docs/quickstart.md", "deploy/wheels --install")
+    install = pasted("docs/quickstart.md", "deploy/packaging/wheels --install")
     script = f"python3 -m venv ~/env\n. ~/env/bin/activate\n{install}{push_and_pull()}"
     assert "[1. 1. 1.]" in on_new_machine(engine, script, packages="python3-venv")
 

@@ -39,7 +39,9 @@ class Configuration(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
         cls.help = run(server.binary(), "--help").stdout
-        cls.values = dict(re.findall(r"^#?(GRADFOLDD_\w+)=(.*)$", text_of("gradfoldd.conf"), re.M))
+        cls.values = dict(
+            re.findall(r"^#?(GRADFOLDD_\w+)=(.*)$", text_of("systemd/gradfoldd.conf"), re.M)
+        )
 
     def defaults(self):
         """The default of each variable in --help, or None if it depends on the machine."""
@@ -62,7 +64,9 @@ class Configuration(unittest.TestCase):
 
     def test_each_variable_has_a_comment_above_it(self):
         for variable in self.values:
-            self.assertRegex(text_of("gradfoldd.conf"), rf"(?m)^# .*\n#?{variable}=", variable)
+            self.assertRegex(
+                text_of("systemd/gradfoldd.conf"), rf"(?m)^# .*\n#?{variable}=", variable
+            )
 
     def test_the_server_takes_all_of_its_values_together(self):
         with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryDirectory() as state:
@@ -97,7 +101,7 @@ class Service(unittest.TestCase):
             "security",
             "--offline=true",
             "--no-pager",
-            os.path.join(DEPLOY, "gradfoldd.service"),
+            os.path.join(DEPLOY, "systemd/gradfoldd.service"),
         )
         exposure = re.search(r"Overall exposure level for \S+: ([\d.]+)", done.stdout)
         self.assertTrue(exposure, done.stdout + done.stderr)
@@ -105,8 +109,10 @@ class Service(unittest.TestCase):
         self.assertLessEqual(float(exposure[1]), EXPOSURE_MAX)
 
     def test_a_connection_has_its_descriptor(self):
-        limit = re.search(r"^LimitNOFILE=(\d+)$", text_of("gradfoldd.service"), re.M)
-        connections = re.search(r"GRADFOLDD_MAX_CONNECTIONS=(\d+)", text_of("gradfoldd.conf"))
+        limit = re.search(r"^LimitNOFILE=(\d+)$", text_of("systemd/gradfoldd.service"), re.M)
+        connections = re.search(
+            r"GRADFOLDD_MAX_CONNECTIONS=(\d+)", text_of("systemd/gradfoldd.conf")
+        )
         self.assertGreater(int(limit[1]), int(connections[1]) + 1000)
 
 
@@ -115,7 +121,7 @@ class Template(unittest.TestCase):
 
     @staticmethod
     def settings(unit):
-        return re.findall(r"^(\w+)=(.*)$", text_of(unit), re.M)
+        return re.findall(r"^(\w+)=(.*)$", text_of("systemd", unit), re.M)
 
     def test_it_differs_from_the_plain_service_only_in_what_each_instance_has_for_itself(self):
         plain, template = map(self.settings, ("gradfoldd.service", "gradfoldd@.service"))
@@ -171,7 +177,9 @@ class Documentation(unittest.TestCase):
 
     def test_the_guides_tell_of_every_package_and_option(self):
         readme = text_of("../docs/deploy.md") + text_of("../docs/security.md")
-        packages = re.findall(r"^ *gradfold_package\(\w+ ([\w-]+)", text_of("package.cmake"), re.M)
+        packages = re.findall(
+            r"^ *gradfold_package\(\w+ ([\w-]+)", text_of("packaging/package.cmake"), re.M
+        )
         self.assertGreater(len(packages), 4)
         for package in packages:
             self.assertIn(f"`{package}`", readme)
@@ -186,17 +194,17 @@ class Documentation(unittest.TestCase):
 @unittest.skipUnless(importlib.util.find_spec("yaml"), "python3-yaml is not installed")
 @pytest.mark.exhaustive
 class Containers(unittest.TestCase):
-    """Checks compose.yaml without running it. test_docker.py runs the containers."""
+    """Checks torchrun/compose.yaml without running it. test_docker.py runs the containers."""
 
     @classmethod
     def setUpClass(cls):
         import yaml
 
-        cls.services = yaml.safe_load(text_of("compose.yaml"))["services"]
+        cls.services = yaml.safe_load(text_of("torchrun/compose.yaml"))["services"]
         cls.yaml = yaml
 
     def test_every_file_that_is_mounted_is_there(self):
-        volumes = self.yaml.safe_load(text_of("compose.yaml"))["volumes"]
+        volumes = self.yaml.safe_load(text_of("torchrun/compose.yaml"))["volumes"]
         mounts = [
             m
             for s in self.services.values()
@@ -205,7 +213,9 @@ class Containers(unittest.TestCase):
         ]
         self.assertGreater(len(mounts), 4)
         for mount in mounts:
-            self.assertTrue(os.path.isfile(os.path.join(DEPLOY, mount.split(":")[0])), mount)
+            self.assertTrue(
+                os.path.isfile(os.path.join(DEPLOY, "torchrun", mount.split(":")[0])), mount
+            )
 
     def test_nothing_is_open_to_other_machines(self):
         for name, service in self.services.items():
@@ -233,14 +243,16 @@ class Containers(unittest.TestCase):
         self.assertEqual(having("volumes", "secrets:"), {"gradfoldd", "tokens"})
         self.assertEqual(having("volumes", "tokens:"), {"tokens", "prometheus"})
         self.assertIn("--role metrics --for 1h", self.services["tokens"]["command"][0])
-        [scrape] = self.yaml.safe_load(text_of("prometheus.yml"))["scrape_configs"]
+        [scrape] = self.yaml.safe_load(text_of("monitoring/prometheus.yml"))["scrape_configs"]
         self.assertEqual(
             (scrape["scheme"], set(scrape["tls_config"])), ("https", {"ca_file", "server_name"})
         )
 
     def test_the_dashboard_asks_the_datasource_that_is_provisioned(self):
-        uid = self.yaml.safe_load(text_of("grafana", "datasource.yaml"))["datasources"][0]["uid"]
-        dashboard = json.loads(text_of("grafana", "dashboard.json"))
+        uid = self.yaml.safe_load(text_of("monitoring/grafana", "datasource.yaml"))["datasources"][
+            0
+        ]["uid"]
+        dashboard = json.loads(text_of("monitoring/grafana", "dashboard.json"))
         asked = set(re.findall(r'"type": "prometheus",\s*"uid": "([^"]*)"', json.dumps(dashboard)))
         self.assertEqual(asked, {uid})
         ids = [panel["id"] for panel in dashboard["panels"]]
@@ -248,7 +260,7 @@ class Containers(unittest.TestCase):
 
     def test_the_rules_that_prometheus_loads_are_mounted_beside_its_configuration(self):
         targets = [m.split(":")[1] for m in self.services["prometheus"]["volumes"]]
-        for rules in self.yaml.safe_load(text_of("prometheus.yml"))["rule_files"]:
+        for rules in self.yaml.safe_load(text_of("monitoring/prometheus.yml"))["rule_files"]:
             self.assertIn(f"/etc/prometheus/{rules}", targets)
 
 
@@ -270,7 +282,7 @@ class Kubernetes(unittest.TestCase):
         self.assertIn(f"EXPOSE {ports[0]} {ports[1]}", text_of("Dockerfile"))
         for name in (variable["name"] for variable in container["env"]):
             if name.startswith("GRADFOLDD_"):
-                self.assertIn(f"{name}=", text_of("gradfoldd.conf"))
+                self.assertIn(f"{name}=", text_of("systemd/gradfoldd.conf"))
             else:  # of the tool
                 told = run(os.path.join(server.BIN[0], "gradfoldctl"), "help", "status").stdout
                 self.assertRegex(told + text_of("../docs/reference/commands.md"), rf"\b{name}\b")

@@ -46,17 +46,17 @@ def impatient(rules):
 
 
 class Prometheus:
-    """Prometheus with deploy/prometheus.yml, other addresses, and shorter intervals."""
+    """Prometheus with deploy/monitoring/prometheus.yml, other addresses, and shorter intervals."""
 
     def __init__(self, folder, servers):
         """folder: has the files of /tokens."""
         with open(os.path.join(folder, "prometheus.yml"), "w", encoding="utf-8") as file:
             targets = ", ".join("%s:%d" % server.admin for server in servers)
-            text = text_of("prometheus.yml").replace("gradfoldd:7434", targets)
+            text = text_of("monitoring/prometheus.yml").replace("gradfoldd:7434", targets)
             text = text.replace("/tokens/", f"{folder}/")
             file.write(text.replace("_interval: 5s", "_interval: 1s"))
         with open(os.path.join(folder, "alerts.yml"), "w", encoding="utf-8") as file:
-            file.write(impatient(text_of("alerts.yml")))
+            file.write(impatient(text_of("monitoring/alerts.yml")))
         self.url = f"http://127.0.0.1:{reserve_port()}"
         self.log_path = os.path.join(folder, "prometheus.log")
         with open(self.log_path, "wb") as log:
@@ -95,8 +95,8 @@ class Prometheus:
 
 
 def tokens(folder, identity):
-    """Runs the commands of the service "tokens" in compose.yaml."""
-    commands = re.search(r"command:\n +- \|\n((?: {8}.*\n)+)", text_of("compose.yaml"))[1]
+    """Runs the commands of the service "tokens" in torchrun/compose.yaml."""
+    commands = re.search(r"command:\n +- \|\n((?: {8}.*\n)+)", text_of("torchrun/compose.yaml"))[1]
     commands = commands.replace("/tokens/", f"{folder}/").replace("/var/lib/gradfold", identity)
     commands = commands.replace("/worker-token/", f"{folder}/").replace("sleep 20m", "exit")
     if os.geteuid() != 0:
@@ -128,7 +128,7 @@ def push_rounds(secure_server, worker, stop):
 
 def expressions():
     """The titles and queries of all panels, as Grafana sends them."""
-    for panel in json.loads(text_of("grafana", "dashboard.json"))["panels"]:
+    for panel in json.loads(text_of("monitoring/grafana", "dashboard.json"))["panels"]:
         for target in panel["targets"]:
             query = target["expr"].replace("$__rate_interval", "1m").replace("$instance", ".*")
             yield panel["title"], query
@@ -186,7 +186,7 @@ class Monitoring(unittest.TestCase):
         )
         with urllib.request.urlopen(request, context=any_server()) as answer:
             served = metric_names(answer.read().decode())
-        for path in (("grafana", "dashboard.json"), ("alerts.yml",)):
+        for path in (("monitoring/grafana", "dashboard.json"), ("monitoring/alerts.yml",)):
             named = metric_names(text_of(*path))
             self.assertEqual(sorted(named - served), [], path)
 
@@ -197,7 +197,7 @@ class Monitoring(unittest.TestCase):
             return rules if rules and all(r["health"] != "unknown" for r in rules) else False
 
         rules = wait_until(evaluated, "alerts are evaluated", pause=0.2)
-        self.assertEqual(len(rules), len(re.findall(r"- alert:", text_of("alerts.yml"))))
+        self.assertEqual(len(rules), len(re.findall(r"- alert:", text_of("monitoring/alerts.yml"))))
         for rule in rules:
             self.assertEqual((rule["health"], rule["state"]), ("ok", "inactive"), rule)
 
@@ -350,7 +350,9 @@ class Faults(unittest.TestCase):
         self.fill_descriptors(short)
         self.crash(crashing)
         shutil.rmtree(f"{busy.disk()}/state")
-        expected = set(re.findall(r"- alert: (\w+)", text_of("alerts.yml"))) - self.NOT_TRIED
+        expected = (
+            set(re.findall(r"- alert: (\w+)", text_of("monitoring/alerts.yml"))) - self.NOT_TRIED
+        )
         try:
             wait_until(lambda: self.fired() >= expected, "all alerts", 40 * SCALE, pause=0.5)
         except AssertionError:
@@ -367,4 +369,6 @@ class Alerts(unittest.TestCase):
     def test_each_of_them_is_tested(self):
         with open(os.path.join(HERE, "alerts_test.yml"), encoding="utf-8") as file:
             tested = set(re.findall(r"alertname: (\w+)", file.read()))
-        self.assertEqual(tested, set(re.findall(r"- alert: (\w+)", text_of("alerts.yml"))))
+        self.assertEqual(
+            tested, set(re.findall(r"- alert: (\w+)", text_of("monitoring/alerts.yml")))
+        )

@@ -1,5 +1,5 @@
 #!/usr/bin/python3
-"""Tries the wheels that deploy/wheels has built, `pip install .`, and the workflow.
+"""Tries the wheels that deploy/packaging/wheels has built, `pip install .`, and the workflow.
 
 usage: tests/deploy/wheels_test.py [Files] [Machines] [Conda] [Clone]
 
@@ -38,7 +38,7 @@ CLEAN = {
 }
 LISTED = [
     line.split()
-    for line in (TOP / "deploy/licences.txt").read_text().splitlines()
+    for line in (TOP / "deploy/packaging/licences.txt").read_text().splitlines()
     if not line.startswith("#")
 ]
 # Prints a hash of the results for each kind of sum. The values have very different sizes, so the

@@ -28,7 +28,7 @@ def anchors(path):
     markdown = path.read_text("utf-8")
     headings = re.findall(r"^#+ (.*)", markdown, re.M)
     for program in re.findall(r"<!-- help: (.+) -->", markdown):
-        command = [TOP / "deploy/manual", "markdown", f"{BUILD}/bin/{program}"]
+        command = [TOP / "deploy/packaging/manual", "markdown", f"{BUILD}/bin/{program}"]
         headings += re.findall(r"^## (.*)", subprocess.check_output(command, text=True), re.M)
     return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
 

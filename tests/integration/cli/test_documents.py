@@ -8,7 +8,7 @@ import subprocess
 import pytest
 from tool import TOP, Case, binary, node
 
-COMPLETION = os.path.join(TOP, "deploy", "completion.bash")
+COMPLETION = os.path.join(TOP, "deploy", "packaging", "completion.bash")
 COMMANDS = "describe close delete export import jobs ping status top dashboard token".split()
 
 
@@ -35,7 +35,7 @@ def options_of_help(command):
 )
 def test_a_manual_page_has_the_whole_help(program, section, commands, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
-    page = output(f"{TOP}/deploy/manual", section, binary(program))
+    page = output(f"{TOP}/deploy/packaging/manual", section, binary(program))
     assert output("mandoc", "-Tlint", "-Wwarning", stdin=page) == ""
     shown = output("mandoc", "-Tascii", stdin=page)
     for arguments in (["--help"], *(["help", command] for command in commands)):

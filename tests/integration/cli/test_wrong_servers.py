@@ -161,7 +161,7 @@ class WrongServers(Case):
             "-c",
             script,
             "bash",
-            f"{TOP}/deploy/completion.bash",
+            f"{TOP}/deploy/packaging/completion.bash",
             binary(),
         ]
         environment = self.environment(GRADFOLD_SERVER=self.serve(Worker))

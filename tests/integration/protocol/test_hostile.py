@@ -149,7 +149,7 @@ class StarvingTest(ServerCase):
             self.accept(job, [tensor(0, data=bytes(MIB // 2))], final=True)
         self.assertGreater(
             self.metric("memory_used_bytes"), 0.8 * self.metric("memory_limit_bytes")
-        )  # deploy/alerts.yml
+        )  # deploy/monitoring/alerts.yml
 
 
 class HeaderTest(ServerCase):

@@ -18,4 +18,6 @@ def version_copies(sources):
         if not re.search(
             rf'(VERSION = "|gradfoldd:|newTag: ){re.escape(version)}\b', by_path[path].text
         ):
-            yield by_path[path].at(1, "version", f"not version {version}: use deploy/release")
+            yield by_path[path].at(
+                1, "version", f"not version {version}: use deploy/packaging/release"
+            )

@@ -1,4 +1,4 @@
-"""deploy/elastic.sbatch and deploy/elastic_ray.py, on a real Slurm and a real Ray.
+"""deploy/slurm/elastic.sbatch and deploy/ray/elastic.py, on a real Slurm and a real Ray.
 
 Each training loses a node, and then all nodes with their disks."""
 
@@ -114,7 +114,7 @@ def test_slurm_requeues_at_the_time_limit_and_resumes_on_other_nodes(tmp_path_fa
         tmp_path_factory,
         f"""{SLURM}
         add 1 2 3
-        sbatch --time 4 "$TOP/deploy/elastic.sbatch" $arguments
+        sbatch --time 4 "$TOP/deploy/slurm/elastic.sbatch" $arguments
         trains 1; trains 3; remove 3; trains 1
         await is PENDING
         remove 1 2
@@ -137,7 +137,7 @@ def test_a_cancelled_slurm_job_saves_and_an_array_resumes_it(tmp_path_factory):
         scancel 1
         await is CANCELLED
         mv steps before; touch fast
-        array() {{ sbatch --wait --array 1-2 --nodes 1 "$TOP/deploy/elastic.sbatch" $arguments; }}
+        array() {{ sbatch --wait --array 1-2 --nodes 1 deploy/slurm/elastic.sbatch $arguments; }}
         array || grep 'each task would train alone' slurm-*_1.out
         test ! -e steps
         TMPDIR=$PWD GRADFOLDD_LISTEN=0.0.0.0:7433 serve chat
@@ -148,7 +148,8 @@ def test_a_cancelled_slurm_job_saves_and_an_array_resumes_it(tmp_path_factory):
 
 @pytest.mark.skipif(not importlib.util.find_spec("ray"), reason="needs Ray")
 def test_ray_replaces_a_lost_worker_and_a_new_cluster_resumes(tmp_path_factory):
-    command = pasted("docs/deploy.md", "deploy/elastic_ray.py").replace("/shared", "..")
+    command = pasted("docs/deploy.md", "deploy/ray/elastic.py")
+    command = command.replace("s3://bucket/jobs", "file://$TEST_FOLDER/checkpoints")
     check_training(
         tmp_path_factory,
         f"command={shlex.quote(command)}"
@@ -156,7 +157,7 @@ def test_ray_replaces_a_lost_worker_and_a_new_cluster_resumes(tmp_path_factory):
         export RAY_USAGE_STATS_ENABLED=0 RAY_worker_niceness=0
         ray get-auth-token --generate >/dev/null
         mkdir checkpoints project && cp train.py project
-        mkdir project/deploy && cp deploy/elastic_ray.py project/deploy
+        mkdir project/deploy && cp -r deploy/ray project/deploy
         start="ray start --num-cpus 1 --object-store-memory 100000000"
         boot_head() {
             boot $1 "$start --head --include-dashboard false; touch n$1.ready; cd project; {
@@ -170,7 +171,7 @@ def test_ray_replaces_a_lost_worker_and_a_new_cluster_resumes(tmp_path_factory):
         trains 2; lose 2
         boot 3 "$start --block --address 10.9.0.1:6379"
         trains 3
-        kill $(pgrep -f '^[^ ]*python[^ ]* deploy/elastic_ray.py')
+        kill $(pgrep -f '^[^ ]*python[^ ]* deploy/ray/elastic.py')
         ends_with 1 143
         lose 3  # the head has ended with its script
         mv steps before; touch fast

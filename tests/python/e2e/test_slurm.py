@@ -1,4 +1,4 @@
-"""deploy/slurm.sbatch and plain srun, with a real Slurm of two nodes."""
+"""deploy/slurm/torchrun.sbatch and plain srun, with a real Slurm of two nodes."""
 
 import os
 import re
@@ -48,7 +48,7 @@ no_server_runs() { ! pgrep --runstates D,R,S gradfoldd >/dev/null; }
 def test_the_recipe_resumes_after_a_requeue(tmp_path_factory):
     folder = tmp_path_factory.mktemp("s")
     write_interrupted_example(folder / "train.py", "signal.pause()")
-    [command] = re.findall(r"^#   sbatch (.*)", text_of("deploy/slurm.sbatch"), re.M)
+    [command] = re.findall(r"^#   sbatch (.*)", text_of("deploy/slurm/torchrun.sbatch"), re.M)
     said = run_script(
         folder,
         f"""{SLURM}

@@ -1,12 +1,12 @@
-# Makes the notices of the wheel and of the Debian packages from deploy/licences.txt. The text of
+# Makes the notices of the wheel and of the Debian packages from licences.txt. The text of
 # each notice is the copyright file of the Debian package that was linked, or a file of this tree.
 
 set(GRADFOLD_LIBRARIES_ROOT "" CACHE PATH "Where the linked Debian packages are unpacked, if not /")
-set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS deploy/licences.txt)
+set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS deploy/packaging/licences.txt)
 
 # Appends the notices for `where` ("wheel" or "all") to the file `output`.
 function(gradfold_notices output where)
-    file(STRINGS deploy/licences.txt rows REGEX "^[^#]")
+    file(STRINGS deploy/packaging/licences.txt rows REGEX "^[^#]")
     foreach(row IN LISTS rows)
         separate_arguments(row UNIX_COMMAND "${row}")
         list(POP_FRONT row name licence row_where package)

@@ -1,4 +1,5 @@
-# Prometheus configuration for compose.yaml. Elsewhere, replace gradfoldd:7434 by your server.
+# Prometheus configuration for deploy/torchrun/compose.yaml.
+# Elsewhere, replace gradfoldd:7434 by your server.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

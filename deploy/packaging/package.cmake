@@ -14,18 +14,19 @@ if(NOT GRADFOLD_SERVICE)
     return()
 endif()
 
-install(FILES deploy/gradfoldd.service DESTINATION /lib/systemd/system COMPONENT gradfoldd)
-install(FILES deploy/gradfoldd@.service DESTINATION /lib/systemd/system COMPONENT gradfoldd)
-install(FILES deploy/sysusers.conf DESTINATION /usr/lib/sysusers.d RENAME gradfoldd.conf
+install(FILES deploy/systemd/gradfoldd.service DESTINATION /lib/systemd/system COMPONENT gradfoldd)
+install(FILES deploy/systemd/gradfoldd@.service DESTINATION /lib/systemd/system COMPONENT gradfoldd)
+install(FILES deploy/systemd/sysusers.conf DESTINATION /usr/lib/sysusers.d RENAME gradfoldd.conf
     COMPONENT gradfoldd)
-install(FILES deploy/gradfoldd.conf DESTINATION /etc/gradfold COMPONENT gradfoldd)
+install(FILES deploy/systemd/gradfoldd.conf DESTINATION /etc/gradfold COMPONENT gradfoldd)
 install(FILES docs/deploy.md docs/security.md docs/monitoring.md docs/reference/commands.md
     docs/fault-tolerance.md DESTINATION share/doc/gradfoldd COMPONENT gradfoldd)
 install(FILES docs/reference/commands.md DESTINATION share/doc/gradfoldctl COMPONENT gradfoldctl)
-install(FILES deploy/prometheus.yml deploy/alerts.yml deploy/grafana/dashboard.json
+install(FILES deploy/monitoring/prometheus.yml deploy/monitoring/alerts.yml
+    deploy/monitoring/grafana/dashboard.json
     DESTINATION share/doc/gradfoldd/examples COMPONENT gradfoldd)
 
-configure_file(deploy/debian/changelog.in ${CMAKE_BINARY_DIR}/changelog @ONLY)
+configure_file(deploy/packaging/debian/changelog.in ${CMAKE_BINARY_DIR}/changelog @ONLY)
 execute_process(COMMAND gzip -9nf ${CMAKE_BINARY_DIR}/changelog COMMAND_ERROR_IS_FATAL ANY)
 
 install(DIRECTORY client/python/gradfold
@@ -48,7 +49,7 @@ set(CPACK_PACKAGE_DIRECTORY ${CMAKE_BINARY_DIR}/packages)
 set(CPACK_PACKAGING_INSTALL_PREFIX /usr)
 set(CPACK_SET_DESTDIR ON) # some files are installed outside /usr
 set(CPACK_DEBIAN_DEBUGINFO_PACKAGE ON) # *-dbgsym_*.ddeb
-set(CPACK_PRE_BUILD_SCRIPTS ${CMAKE_SOURCE_DIR}/deploy/debian/finish.cmake)
+set(CPACK_PRE_BUILD_SCRIPTS ${CMAKE_SOURCE_DIR}/deploy/packaging/debian/finish.cmake)
 set(CPACK_INSTALL_DEFAULT_DIRECTORY_PERMISSIONS
     OWNER_READ OWNER_WRITE OWNER_EXECUTE GROUP_READ GROUP_EXECUTE WORLD_READ WORLD_EXECUTE)
 set(CPACK_COMPONENTS_GROUPING IGNORE)
@@ -72,7 +73,7 @@ function(gradfold_package component name section summary lines)
     # Debian requires a copyright file and a changelog in every package.
     set(documents ${CMAKE_INSTALL_DATADIR}/doc/${name})
     set(copyright ${CMAKE_BINARY_DIR}/copyright-${name})
-    file(COPY_FILE ${CMAKE_SOURCE_DIR}/deploy/debian/copyright ${copyright})
+    file(COPY_FILE ${CMAKE_SOURCE_DIR}/deploy/packaging/debian/copyright ${copyright})
     if(name MATCHES "^gradfold(d|ctl)$") # only the programs contain the dashboard
         gradfold_notices(${copyright} all)
     endif()
@@ -101,13 +102,13 @@ gradfold_package(gradfoldctl gradfoldctl net "command-line tool of the gradfold 
 set(CPACK_DEBIAN_GRADFOLDCTL_PACKAGE_SUGGESTS gradfoldd)
 
 set(CPACK_DEBIAN_GRADFOLDD_PACKAGE_CONTROL_EXTRA
-    ${CMAKE_SOURCE_DIR}/deploy/debian/conffiles
-    ${CMAKE_SOURCE_DIR}/deploy/debian/postinst
-    ${CMAKE_SOURCE_DIR}/deploy/debian/prerm
-    ${CMAKE_SOURCE_DIR}/deploy/debian/postrm)
+    ${CMAKE_SOURCE_DIR}/deploy/packaging/debian/conffiles
+    ${CMAKE_SOURCE_DIR}/deploy/packaging/debian/postinst
+    ${CMAKE_SOURCE_DIR}/deploy/packaging/debian/prerm
+    ${CMAKE_SOURCE_DIR}/deploy/packaging/debian/postrm)
 set(CPACK_DEBIAN_PYTHON_PACKAGE_CONTROL_EXTRA
-    ${CMAKE_SOURCE_DIR}/deploy/debian/python/postinst
-    ${CMAKE_SOURCE_DIR}/deploy/debian/python/prerm)
-set(CPACK_DEBIAN_LIBRARY_PACKAGE_CONTROL_EXTRA ${CMAKE_SOURCE_DIR}/deploy/debian/triggers)
+    ${CMAKE_SOURCE_DIR}/deploy/packaging/debian/python/postinst
+    ${CMAKE_SOURCE_DIR}/deploy/packaging/debian/python/prerm)
+set(CPACK_DEBIAN_LIBRARY_PACKAGE_CONTROL_EXTRA ${CMAKE_SOURCE_DIR}/deploy/packaging/debian/triggers)
 
 include(CPack)

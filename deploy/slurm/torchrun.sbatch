@@ -2,7 +2,7 @@
 # Runs torchrun once on each node, with the arguments of this script. A program that calls
 # init_process_group("gradfold") needs no server. In a shared directory, run:
 #
-#   sbatch deploy/slurm.sbatch --nproc-per-node 1 train.py
+#   sbatch deploy/slurm/torchrun.sbatch --nproc-per-node 1 train.py
 #
 # A requeued job resumes if the program loads its own checkpoint, as client/examples/ddp.py does.
 #SBATCH --nodes=2

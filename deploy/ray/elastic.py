@@ -1,6 +1,6 @@
 """Runs a command as elastic workers in a Ray cluster, with a server beside this script.
 
-    python deploy/elastic_ray.py --checkpoint-dir s3://bucket/jobs --workers 4 \\
+    python deploy/ray/elastic.py --checkpoint-dir s3://bucket/jobs --workers 4 \\
         gradfold worker --job chat python train.py
 
 Run it on the head node. Ray restarts the worker of a lost node elsewhere. At SIGTERM or Ctrl-C, the

@@ -28,7 +28,7 @@ install(PROGRAMS $<TARGET_FILE:gradfold_shared> DESTINATION gradfold RENAME libg
     COMPONENT wheel)
 
 set(notice ${CMAKE_BINARY_DIR}/NOTICE)
-file(COPY_FILE ${CMAKE_SOURCE_DIR}/deploy/wheel/NOTICE ${notice})
+file(COPY_FILE ${CMAKE_SOURCE_DIR}/deploy/packaging/wheel/NOTICE ${notice})
 gradfold_notices(${notice} wheel)
 if(GRADFOLD_COMPILER_LICENCE)
     file(READ ${GRADFOLD_COMPILER_LICENCE} text)

@@ -1,7 +1,7 @@
 #!/bin/bash
 # Runs `gradfold worker` with these arguments on each node. In a shared directory, run:
 #
-#   sbatch --time 60 deploy/elastic.sbatch --job chat python train.py
+#   sbatch --time 60 deploy/slurm/elastic.sbatch --job chat python train.py
 #
 # Two minutes before the time limit, and at a preemption, the workers get SIGTERM. They save to the
 # checkpoint folder, and the job requeues itself. If GRADFOLD_SERVER is set, no server is started.
