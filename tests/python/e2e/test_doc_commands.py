@@ -249,7 +249,7 @@ print("bias", state["model"]["bias"])
     [
         (
             "trainer.train()\n",
-            "unset GRADFOLDD_LOCAL\n" + pasted("docs/trainer.md", "gradfold worker"),
+            "unset GRADFOLDD_LOCAL\n" + pasted("docs/trainer.md", "python train.py"),
         ),
         (pasted("docs/trainer.md", "make_elastic", "python"), "serve chat\npython train.py"),
     ],
