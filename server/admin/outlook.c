@@ -36,20 +36,20 @@ static bool is_in_team(const struct team *team, const struct worker *worker)
 static double makespan_s(const struct team *team, unsigned extra)
 {
     const struct elastic_job *elastic = team->elastic;
-    const double fastest_us = (double)team->fastest->status.microbatch_us;
-    double low = 0, high = fastest_us * elastic->spec.microbatches;
+    const double fastest_s = team->fastest->times.microbatch_s;
+    double low_s = 0, high_s = fastest_s * elastic->spec.microbatches;
     for (int turn = 0; turn < BISECTIONS; turn++) {
-        const double us = (low + high) / 2;
-        double done = extra * floor(us / fastest_us);
+        const double seconds = (low_s + high_s) / 2;
+        double done = extra * floor(seconds / fastest_s);
         for (size_t i = 0; i < elastic->n_workers; i++)
             if (is_in_team(team, worker_at(elastic, i)))
-                done += floor(us / fmax((double)elastic->workers[i]->microbatch_us, fastest_us));
+                done += floor(seconds / fmax(worker_at(elastic, i)->times.microbatch_s, fastest_s));
         if (done >= elastic->spec.microbatches)
-            high = us;
+            high_s = seconds;
         else
-            low = us;
+            low_s = seconds;
     }
-    return high / 1e6;
+    return high_s;
 }
 
 /* Returns the phase that is the limit. Sets the advice if more workers would help. One more worker
@@ -131,8 +131,8 @@ static void add_remedies(const struct team *team, struct outlook *outlook)
 {
     const struct worker_status *fastest = &team->fastest->status;
     const struct step_costs costs = {.step_s = outlook->times.total_s,
-                                     .microbatch_s = (double)fastest->program_us / 1e6,
-                                     .adding_s = (double)fastest->adding_us / 1e6,
+                                     .microbatch_s = team->fastest->times.program_s,
+                                     .adding_s = team->fastest->times.adding_s,
                                      .exchange_s = longest_exchange_s(team),
                                      .update_s = outlook->times.phase_s[TIME_UPDATE],
                                      .gradient_bytes = fastest->mean_bytes,
@@ -157,12 +157,12 @@ struct outlook outlook_of(const struct elastic_job *elastic, uint64_t now_ms)
         return outlook;
     for (size_t w = 0; w < elastic->n_workers; w++) {
         const struct worker *worker = worker_at(elastic, w);
-        const uint64_t us = worker->status.microbatch_us;
+        const double seconds = worker->times.microbatch_s;
         outlook.unresponsive_workers += !worker_is_responsive(worker, now_ms);
         if (!is_in_team(&team, worker))
             continue;
         team.n++;
-        if (us > 0 && (team.fastest == NULL || us < team.fastest->status.microbatch_us))
+        if (seconds > 0 && (team.fastest == NULL || seconds < team.fastest->times.microbatch_s))
             team.fastest = worker;
         if (worker->times.total_s <= 0)
             continue;

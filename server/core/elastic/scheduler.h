@@ -33,8 +33,6 @@ struct worker_status {
     unsigned n_assignments;
     bool is_computing;         /* the worker computes the last of its assignments */
     uint64_t microbatch_us;    /* usual time of a micro-batch; 0: unknown */
-    uint64_t program_us;       /* for advice: see the message Claim */
-    uint64_t adding_us;        /* for advice */
     uint32_t local_steps;      /* for advice */
     uint32_t push_ms;          /* usual time for sending the sum of an assignment; 0: unknown */
     uint64_t mean_bytes;       /* about the size of a gradient */

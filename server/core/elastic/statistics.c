@@ -36,6 +36,20 @@ static void note_membership(const struct worker *worker, const char *kind, uint6
         worker_at(elastic, i)->times.steps = 0;
 }
 
+static double reported_seconds(uint64_t us)
+{
+    return (double)least(us, LIMIT_TIME_MS * 1000) / 1e6;
+}
+
+/* A worker that has computed nothing reports 0, which is no measurement. */
+static void average_if_known(double *average_s, uint64_t us, uint64_t steps)
+{
+    if (us == 0)
+        return;
+    const double weight = *average_s > 0 ? (double)steps : 1;
+    *average_s += (reported_seconds(us) - *average_s) / weight;
+}
+
 void statistics_note_claim(struct worker *worker, const struct claim_offer *claim, uint64_t now_ms)
 {
     struct step_times *times = &worker->times;
@@ -49,10 +63,13 @@ void statistics_note_claim(struct worker *worker, const struct claim_offer *clai
         times->steps++;
     times->total_s = 0;
     for (size_t i = 0; i < STEP_PHASES; i++) {
-        const double seconds = (double)least(claim->phase_us[i], LIMIT_TIME_MS * 1000) / 1e6;
+        const double seconds = reported_seconds(claim->phase_us[i]);
         times->phase_s[i] += (seconds - times->phase_s[i]) / (double)times->steps;
         times->total_s += times->phase_s[i];
     }
+    average_if_known(&times->microbatch_s, claim->microbatch_us, times->steps);
+    average_if_known(&times->program_s, claim->program_us, times->steps);
+    average_if_known(&times->adding_s, claim->adding_us, times->steps);
 }
 
 void statistics_note_assignment(const struct worker *worker, uint32_t microbatches)

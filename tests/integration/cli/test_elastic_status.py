@@ -157,6 +157,22 @@ class ElasticStatus(Case):
             gains = re.findall(r"(--\S+ \w+|alone) would save about (\d+)%", status)
             self.assertEqual({setting: int(gain) for setting, gain in gains}, expected)
 
+    def test_one_short_step_does_not_make_one_machine_look_faster(self):
+        """With local steps, the last round of an epoch is short."""
+        training = self.start(microbatches=4)
+        training.train(2)
+        self.until_status("no workers for ")
+        workers = [training.connect() for _ in range(2)]
+        for worker in workers:  # each join restarts the averages
+            training.claim(worker)
+        for microbatch_us in (8_000_000, 8_000_000, 8_000_000, 1_000_000):
+            times = {"microbatch_us": microbatch_us, "program_us": microbatch_us}
+            for worker in workers:
+                training.claim(worker, phase_us=[2 * microbatch_us, 0, 0, 0, 0], **times)
+        status = " ".join(self.output("status", self.job).split())
+        self.assertIn("Computing is the limit: 2 more workers", status)
+        self.assertNotIn("alone", status)
+
     def test_skipped_micro_batches_are_counted(self):
         self.start().train(2, skipped=3, loss=1.5)
         self.until_status("6 micro-batches were skipped")
