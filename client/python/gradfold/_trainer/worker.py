@@ -223,7 +223,8 @@ class Worker:
             )
         log_line(
             f"{planned.replicas} replicas make {length} local steps in each round. Callbacks run "
-            "once in a round, so logs, evaluations, saves and SIGTERM wait for its end"
+            "once in a round, so logs, evaluations, saves and SIGTERM wait for its end. In the "
+            "other messages of gradfold and in its status, a step is a whole round"
         )
         if trainer.state.global_step > 0:
             trainer.optimizer.state.clear()
