@@ -25,9 +25,15 @@ list_checkpoints()
     find "$GRADFOLD_CHECKPOINT_DIR/" -maxdepth 2 -name '*.safetensors' | sort
 }
 
-checkpoints_before="not compared" port=
-if [[ -z ${GRADFOLD_SERVER:-} ]]; then
+# A server that stays keeps the progress without a file, and `find` cannot list a URL.
+needs_new_file=false
+if [[ -z ${GRADFOLD_SERVER:-} && $GRADFOLD_CHECKPOINT_DIR != *://* ]]; then
+    needs_new_file=true
     checkpoints_before=$(list_checkpoints)
+fi
+
+port=
+if [[ -z ${GRADFOLD_SERVER:-} ]]; then
     if [[ -n ${SLURM_ARRAY_JOB_ID:-} ]]; then
         echo "cannot run as an array without GRADFOLD_SERVER: each task would train alone" >&2
         exit 2
@@ -62,11 +68,14 @@ done
 if $has_finished; then
     exit 0
 fi
+if ! $has_left; then
+    exit 1
+fi
 # Slurm itself requeues neither at the time limit, nor a job that ends within its GraceTime.
 # A long run without a new file would only repeat itself.
-if $has_left && ((SECONDS > 600)) && [[ $(list_checkpoints) == "$checkpoints_before" ]]; then
+if $needs_new_file && ((SECONDS > 600)) && [[ $(list_checkpoints) == "$checkpoints_before" ]]; then
     echo "the job is not requeued: it has written no checkpoint in $SECONDS s" >&2
-elif $has_left; then
+else
     # The id of an array's last task would mean the whole array.
     scontrol requeue "${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}"
 fi

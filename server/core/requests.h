@@ -263,7 +263,7 @@ struct step_times {
     double total_s; /* 0: nothing is measured */
     uint64_t steps; /* the weight of the average */
     /* The times of one micro-batch, as in the message Claim; 0: unknown. Advice compares them with
-     * total_s, so they cover the same steps. The newest times may be those of a short step. */
+     * total_s, so they are averaged like it. The newest times may be those of a short step. */
     double microbatch_s, program_s, adding_s;
 };
 

@@ -249,9 +249,8 @@ class Containers(unittest.TestCase):
         )
 
     def test_the_dashboard_asks_the_datasource_that_is_provisioned(self):
-        uid = self.yaml.safe_load(text_of("monitoring/grafana", "datasource.yaml"))["datasources"][
-            0
-        ]["uid"]
+        sources = self.yaml.safe_load(text_of("monitoring/grafana/datasource.yaml"))
+        uid = sources["datasources"][0]["uid"]
         dashboard = json.loads(text_of("monitoring/grafana", "dashboard.json"))
         asked = set(re.findall(r'"type": "prometheus",\s*"uid": "([^"]*)"', json.dumps(dashboard)))
         self.assertEqual(asked, {uid})
@@ -340,3 +339,16 @@ class Kubernetes(unittest.TestCase):
                 self.skipTest(f"npm cannot install the schema: {installed.stderr[-300:]}")
             checked = run("node", script, input=json.dumps(self.objects("monitor.yaml")[0]))
             self.assertEqual((checked.returncode, checked.stdout), (0, ""), checked.stderr)
+
+
+@pytest.mark.parametrize("folder, is_requeued", [("s3://bucket/jobs", True), (".", False)])
+def test_a_long_slurm_job_needs_a_new_file_only_in_a_directory(tmp_path, folder, is_requeued):
+    """Functions replace Slurm, where this would take ten minutes. Each worker leaves at once."""
+    script = f"""
+        srun() {{ return 143; }}
+        scontrol() {{ echo "$1"; }}
+        SECONDS=601 SLURM_JOB_ID=1 GRADFOLD_SERVER= GRADFOLD_CHECKPOINT_DIR={folder}
+        source "{DEPLOY}/slurm/elastic.sbatch" python train.py"""
+    done = run("bash", "-c", script, cwd=tmp_path)
+    assert ("requeue" in done.stdout) == is_requeued, done.stderr
+    assert ("has written no checkpoint" in done.stderr) != is_requeued

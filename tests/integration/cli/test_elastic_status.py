@@ -173,6 +173,18 @@ class ElasticStatus(Case):
         self.assertIn("Computing is the limit: 2 more workers", status)
         self.assertNotIn("alone", status)
 
+    def test_steps_without_a_measured_micro_batch_do_not_lower_its_time(self):
+        training = self.start(microbatches=4)
+        training.train(2)
+        self.until_status("no workers for ")
+        workers = [training.connect() for _ in range(2)]
+        for microbatch_us in (0, 0, 1_000_000, 0):
+            times = {"microbatch_us": microbatch_us, "program_us": microbatch_us}
+            for worker in workers:
+                training.claim(worker, phase_us=[2_000_000, 8_000_000, 0, 0, 0], **times)
+        status = " ".join(self.output("status", self.job).split())
+        self.assertIn("One machine alone would save about 60%", status)
+
     def test_skipped_micro_batches_are_counted(self):
         self.start().train(2, skipped=3, loss=1.5)
         self.until_status("6 micro-batches were skipped")

@@ -83,9 +83,8 @@ def docker_recipe():
 
 
 def compose_recipe():
-    services = pytest.importorskip("yaml").safe_load(text_of("deploy/torchrun/compose.yaml"))[
-        "services"
-    ]
+    yaml = pytest.importorskip("yaml")
+    services = yaml.safe_load(text_of("deploy/torchrun/compose.yaml"))["services"]
     commands = []
     for worker in (services["worker0"], services["worker1"]):
         variables = [f"{name}={value}" for name, value in worker["environment"].items()]
