@@ -280,7 +280,11 @@ static uint64_t reassignment_time(const struct scheduler *d, const struct scan *
     /* The more a reassignment costs, the longer the timeout. The timeout doubles each time, or else
      * all idle workers would soon duplicate a micro-batch that is merely slow. */
     const uint64_t quiet_us = first_known(UINT64_C(1000) * assignee->quiet_ms, microbatch_us);
-    const uint64_t timeout_us = quiet_us * 3 / 2 + SLACK_US + left_of(own_us, microbatch_us) / 2;
+    uint64_t timeout_us = quiet_us * 3 / 2 + SLACK_US + left_of(own_us, microbatch_us) / 2;
+    /* A sender reports often, but on a slow link its reports wait behind its push. The asker cannot
+     * interrupt a micro-batch, so a needless one would make it late for the next step. */
+    if (backup.is_computed)
+        timeout_us = most(timeout_us, microbatch_us);
     const uint64_t unresponsive = left_of(timeout_us << least(backup.doublings, DOUBLINGS_MAX),
                                           us_since(d, assignee->heard_ms));
     if (!backup.is_computed) { /* a much faster asker need not wait for the timeout */

@@ -234,6 +234,32 @@ static void the_share_of_a_frozen_worker_is_taken_over(void **state)
     }
 }
 
+/* A micro-batch takes 10 s, as a round of local steps does. The asker is beside the server. */
+static struct decision decide_after_silence_of_sender(uint64_t silence_ms)
+{
+    struct worker_status asker = {.is_waiting = true, .microbatch_us = 10000000, .push_ms = 5};
+    struct worker_status sender = {.assignments = {{0, 1}},
+                                   .n_assignments = 1,
+                                   .microbatch_us = 10000000,
+                                   .is_sending = true,
+                                   .quiet_ms = 100};
+    struct worker_status *workers[] = {&asker, &sender};
+    struct held_assignment scratch[2 * LIMIT_HELD_ASSIGNMENTS];
+    const struct scheduler scheduler = {.now_ms = silence_ms,
+                                        .microbatches = 1,
+                                        .workers = workers,
+                                        .n_workers = 2,
+                                        .scratch = scratch};
+    return scheduler_decide(&scheduler, &asker);
+}
+
+static void a_late_report_of_a_sender_does_not_cost_a_long_microbatch(void **state)
+{
+    (void)state;
+    assert_int_equal(decide_after_silence_of_sender(2000).order, ORDER_CONTINUE);
+    assert_int_equal(decide_after_silence_of_sender(15000).order, ORDER_COMPUTE);
+}
+
 /* -- Checkpoints by time -- */
 
 /* One worker, with a step of about 300 ms and a push of 60 ms. Its first state is small. */
@@ -291,6 +317,7 @@ int main(void)
         cmocka_unit_test(shares_follow_the_speed),
         cmocka_unit_test(the_work_of_a_dead_worker_is_reassigned_at_once),
         cmocka_unit_test(the_share_of_a_frozen_worker_is_taken_over),
+        cmocka_unit_test(a_late_report_of_a_sender_does_not_cost_a_long_microbatch),
         cmocka_unit_test(a_new_job_on_a_slow_link_saves_only_its_first_step),
         cmocka_unit_test(an_interrupted_job_saves_sooner),
         cmocka_unit_test(a_freeze_within_a_save_is_not_used_as_its_cost),
