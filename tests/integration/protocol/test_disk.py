@@ -47,8 +47,10 @@ class Disk:
 
 def hanging_disk():
     """Returns the variables that load tests/fault_injection/delays/hanging_disk.c."""
+    library = Path(binary()).parent / "tests/libhanging_disk.so"
+    assert library.exists(), "build the target hanging_disk: LD_PRELOAD ignores a missing library"
     return {
-        "LD_PRELOAD": str(Path(binary()).parent / "tests/libhanging_disk.so"),
+        "LD_PRELOAD": str(library),
         "ASAN_OPTIONS": os.environ.get("ASAN_OPTIONS", "") + ":verify_asan_link_order=0",
     }
 
