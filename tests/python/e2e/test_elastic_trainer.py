@@ -117,7 +117,7 @@ def test_kills_joins_and_a_freeze_change_neither_the_bits_nor_the_log(training, 
     assert results[1]["computed"] < alone["computed"]
     logs = {worker: many.log(worker) for worker in "BCDE"}
     # If B is frozen while it still replays, the job does outrun it.
-    logs["B"] = logs["B"].replace("this worker cannot catch up", "")
+    logs["B"] = logs["B"].replace("this worker cannot catch up: it is at step", "")
     for log in logs.values():
         assert "gradfold: warning: this" not in log
 
