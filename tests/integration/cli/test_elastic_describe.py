@@ -1,8 +1,8 @@
 # Tests job_commands.c.
 """How `gradfoldctl describe` shows the arrays of an elastic job.
 
-These tests load the C library, so under a sanitizer they run without the check for leaks. That is
-why they are not in test_elastic_status.py.
+Under AddressSanitizer, tests/run turns off leak detection for each file that loads the C library.
+These tests load it, and have their own file so that test_elastic_status.py keeps leak detection.
 """
 
 import contextlib
