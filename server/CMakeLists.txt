@@ -12,6 +12,7 @@ add_library(gradfold_server STATIC
     secrets.c
     server.c
     step.c
+    thread_pool.c
     writers.c
 )
 target_include_directories(gradfold_server PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})

@@ -2,19 +2,22 @@
  * server ends without jobs, because it has the server's id and the runs that were deleted. */
 #include <errno.h>
 #include <stdio.h>
+#include <string.h>
 #include <unistd.h>
 
 #include "root.h"
 #include "tls/identity.h"
 
-/* Does another server use the address? Then this one cannot start, and must not wait for the state
- * directory of the other one. */
-static bool is_in_use(struct ip_address *address)
+/* If another server uses the address, this one must not wait for that server's state directory. */
+static enum code check_address_is_free(struct ip_address *address, struct error *error)
 {
     const int fd = ip_address_bind(address, 0);
+    if (fd < 0 && errno == EADDRINUSE)
+        return error_set(error, CODE_UNAVAILABLE, "cannot listen on %s: %s", address->text,
+                         strerror(errno));
     if (fd >= 0)
         close(fd);
-    return fd < 0 && errno == EADDRINUSE;
+    return CODE_OK;
 }
 
 static enum code choose_folder(const struct server_options *o, char path[static OPTIONS_PATH_MAX],
@@ -29,14 +32,18 @@ static enum code choose_folder(const struct server_options *o, char path[static 
     return store_check(path, error);
 }
 
-void default_state_choose(struct server_options *o, struct log *log)
+enum code default_state_choose(struct server_options *o, struct log *log, struct error *error)
 {
-    struct error error;
-    if (ip_address_port(&o->listen[0]) == 0 || is_in_use(&o->listen[0]) ||
-        choose_folder(o, o->state_dir, &error) == CODE_OK)
-        return;
+    struct error reason;
+    if (ip_address_port(&o->listen[0]) == 0)
+        return CODE_OK;
+    if (check_address_is_free(&o->listen[0], error) != CODE_OK)
+        return error->code;
+    if (choose_folder(o, o->state_dir, &reason) == CODE_OK)
+        return CODE_OK;
     o->state_dir[0] = '\0';
     log_warn(log, LOG_GROUP_SERVER,
              "jobs end with this server; to keep them, choose a directory with --state-dir",
-             LOG_TEXT("reason", error.message));
+             LOG_TEXT("reason", reason.message));
+    return CODE_OK;
 }

@@ -1,7 +1,8 @@
 /* gradfoldd, the process around a server:
  *
  *   1. Read the options. A wrong option ends the process with status 2.
- *   2. Check what the whole process needs: exact floating point, CPU instructions, descriptors.
+ *   2. Check what the whole process needs: exact floating point, CPU instructions, descriptors
+ *      and threads.
  *   3. Run the server until SIGTERM or SIGINT. SIGHUP reads certificates again, and continues a
  *      rotated log in a new file. Remove the port file. With --private, the server runs until its
  *      ranks have ended instead: see private.h.
@@ -146,9 +147,9 @@ static int choose_socket(struct server_options *options, char *folder)
     return fd;
 }
 
-/* Returns a descriptor from which the signals for the server can be read, or -1. They interrupt no
- * thread any more, because all threads that start later inherit the mask. */
-static int process_open_signals(bool is_private)
+/* Returns the signals for the server, which it reads from a descriptor. They interrupt no thread any
+ * more, because all threads that start later inherit the mask. */
+static sigset_t block_signals(bool is_private)
 {
     sigset_t set;
     sigemptyset(&set);
@@ -166,7 +167,7 @@ static int process_open_signals(bool is_private)
     pthread_sigmask(SIG_BLOCK, &set, NULL);
     signal(SIGPIPE, SIG_IGN); /* writing to a closed connection is an ordinary error */
     signal(SIGXFSZ, SIG_IGN); /* a limit of file sizes is like a full disk */
-    return signalfd(-1, &set, SFD_NONBLOCK | SFD_CLOEXEC);
+    return set;
 }
 
 /* Tells systemd the state of a service with Type=notify. A lost datagram does no harm: systemd then
@@ -295,11 +296,11 @@ static void process_report(struct process *p)
 }
 
 static enum code process_run(struct server_options *options, const char *kernels,
-                             struct private_ranks *ranks, struct log *log)
+                             const sigset_t *signals, struct private_ranks *ranks, struct log *log)
 {
     struct process p = {.ranks = options->is_private ? ranks : NULL,
                         .options = options,
-                        .signals_fd = process_open_signals(options->is_private),
+                        .signals_fd = signalfd(-1, signals, SFD_NONBLOCK | SFD_CLOEXEC),
                         .log = log};
     struct error error;
     int failure = p.signals_fd < 0 ? -errno : uv_loop_init(&p.loop);
@@ -334,10 +335,16 @@ static enum code process_run(struct server_options *options, const char *kernels
     return code;
 }
 
+static int fail_to_start(struct log *log, const struct error *error)
+{
+    log_error(log, LOG_GROUP_SERVER, "cannot start", LOG_TEXT("reason", error->message));
+    return EXIT_FAILURE;
+}
+
 static int prepare_and_run(struct server_options *options)
 {
     struct log log;
-    char threads[24];
+    struct error error;
     char folder[] = "/tmp/gradfoldd.XXXXXX";
     log_init(&log, STDERR_FILENO, options->log_level, options->log_format);
     if (!float_mode_is_exact()) {
@@ -352,12 +359,14 @@ static int prepare_and_run(struct server_options *options)
                   LOG_TEXT("kernels", options->kernels));
         return EXIT_FAILURE;
     }
-    /* libuv reads the variable when it starts the thread pool. */
-    snprintf(threads, sizeof threads, "%llu", (unsigned long long)options->threads);
-    setenv("UV_THREADPOOL_SIZE", threads, 1);
     raise_descriptor_limit(options, &log);
-    if (options->state_is_default)
-        default_state_choose(options, &log);
+    if (options->state_is_default) {
+        if (default_state_choose(options, &log, &error) != CODE_OK)
+            return fail_to_start(&log, &error);
+    }
+    const sigset_t signals = block_signals(options->is_private);
+    if (thread_pool_start((unsigned)options->threads, &error) != CODE_OK)
+        return fail_to_start(&log, &error);
     const int folder_fd = choose_socket(options, folder);
     struct private_ranks ranks;
     if (options->is_private && (folder_fd < 0 || !private_ranks_open(&ranks, folder_fd))) {
@@ -365,9 +374,9 @@ static int prepare_and_run(struct server_options *options)
                   LOG_TEXT("reason", strerror(errno)));
         return EXIT_FAILURE;
     }
-    enum code code = process_run(options, kernels, &ranks, &log);
+    enum code code = process_run(options, kernels, &signals, &ranks, &log);
     for (unsigned n = 0; code == CODE_INTERNAL && n <= LIMIT_JOBS; n++) /* a damaged state */
-        code = process_run(options, kernels, &ranks, &log);
+        code = process_run(options, kernels, &signals, &ranks, &log);
     if (folder_fd >= 0)
         delete_socket_folder(folder_fd, folder);
     return code == CODE_OK                 ? EXIT_SUCCESS

@@ -95,7 +95,7 @@ struct server {
     uv_timer_t stop_timer;
     /* Fires each second, for changed certificates and tokens, and for the log. */
     uv_timer_t second;
-    uint64_t connected_ms;         /* when a worker was connected the last time */
+    uint64_t idle_ms;              /* for how long the server has run without being needed */
     atomic_bool tokens_are_broken; /* the last refresh could not read the files of tokens */
     bool identity_is_replaced; /* `identity` names a different folder now, and the log says so */
     uv_prepare_t stop_check;

@@ -350,12 +350,13 @@ static bool is_needed(struct server *s)
     return is_of_member ? has_users : server_has_clients(s);
 }
 
-/* Stops the server when nobody has needed it for the time of --idle-exit. */
+/* Stops the server when nobody has needed it for the time of --idle-exit. That time is counted in
+ * ticks of the timer, and not by the clock: during a pause of the process, clients give up their
+ * connections, and they need a moment to make new ones. */
 static void check_idle(struct server *s)
 {
-    if (is_needed(s))
-        s->connected_ms = server_now_ms();
-    else if (server_now_ms() - s->connected_ms >= s->options->idle_exit_ms)
+    s->idle_ms = is_needed(s) ? 0 : s->idle_ms + SECOND_MS;
+    if (s->idle_ms >= s->options->idle_exit_ms)
         server_stop(s);
 }
 
@@ -403,7 +404,6 @@ enum code server_start(struct server *s, struct error *error)
         return code;
     if (s->admin)
         admin_set_state(s->admin, ADMIN_READY);
-    s->connected_ms = server_now_ms();
     uv_timer_start(&s->second, server_on_second, SECOND_MS, SECOND_MS);
     logging_start(s);
     return CODE_OK;

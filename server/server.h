@@ -47,5 +47,11 @@ void server_stop(struct server *server);
 
 /* Sets options->state_dir to a folder below the identity: one for each address, so that the servers
  * of a user do not share one. Sets "" if the port is free to choose, because nobody finds such a
- * server again, or if the folder cannot be used. */
-void default_state_choose(struct server_options *options, struct log *log);
+ * server again, or if the folder cannot be used. Fails if the address is in use. */
+MUST_USE enum code default_state_choose(struct server_options *options, struct log *log,
+                                        struct error *error);
+
+/* Starts libuv's thread pool, which would otherwise start at the first large fold, and abort the
+ * process if it gets no threads. The threads inherit the caller's signal mask. Call it once, before
+ * the first server starts. */
+MUST_USE enum code thread_pool_start(unsigned n_threads, struct error *error);

@@ -43,6 +43,10 @@ struct http_clients {
     long timeout_ms;
 };
 
+/* For a short command without any address: starts a server for the job of its first operand, if
+ * that job's `gradfold worker` has ended. Without an operand: for each such job, if none is running. */
+enum exit_status http_clients_include_ended_jobs(const struct command_line *line);
+
 /* Reads --admin and --timeout. Without any address, and without a server on the default port, uses
  * the servers that `gradfold worker` runs on this machine. Call http_clients_close() after every status. */
 enum exit_status http_clients_open(struct http_clients *all, const struct command_line *line);

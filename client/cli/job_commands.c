@@ -4,21 +4,22 @@
 
 #include "base/servers.h"
 #include "command.h"
+#include "ended_jobs.h"
 #include "interrupt.h"
 #include "safetensors/checkpoint_folder.h"
 
 /* -- Connections. All functions print their errors. -- */
 
 /* The token of the job's server on this machine also fits the servers of the other members. */
-static bool connect_with_own_token(const char *address, const struct command_line *line,
-                                   gf_options options, gf_client **client)
+static bool connect_with_own_token(const char *address, const char *job, gf_options options,
+                                   gf_client **client)
 {
     struct running_servers running;
     char token[TOKEN_TEXT_MAX];
     running_servers_find(&running);
     const struct running_server *server = running_server_at(&running, address);
-    if (server == NULL && line->n_operands > 0)
-        server = running_server_of_job(&running, line->operands[0]);
+    if (server == NULL)
+        server = running_server_of_job(&running, job);
     options.token = token;
     if (server != NULL && own_token_read(server, token)) {
         if (gf_connect(address, &options, client, NULL) == GF_OK)
@@ -29,9 +30,9 @@ static bool connect_with_own_token(const char *address, const struct command_lin
     return gf_connect(address, &options, client, NULL) == GF_OK;
 }
 
-/* address: one server or a list. */
-static enum exit_status connect_to(const char *address, const struct command_line *line,
-                                   gf_client **client)
+/* address: one server or a list. job: NULL if the command names none. */
+static enum exit_status connect_to(const char *address, const char *job,
+                                   const struct command_line *line, gf_client **client)
 {
     const uint32_t timeout_ms = (uint32_t)command_line_number(line, "timeout");
     gf_options options = {
@@ -42,7 +43,7 @@ static enum exit_status connect_to(const char *address, const struct command_lin
     };
     gf_error error;
     gf_code code = gf_connect(address, &options, client, &error);
-    if (code == GF_UNAUTHENTICATED && connect_with_own_token(address, line, options, client))
+    if (code == GF_UNAUTHENTICATED && connect_with_own_token(address, job, options, client))
         return STATUS_DONE;
     if (code == GF_INVALID_ARGUMENT)
         return print_failure(STATUS_USAGE, "%s", error.message);
@@ -57,18 +58,49 @@ static bool has_default_server(const struct command_line *line)
     return command_line_text(line, "server") == option->default_text;
 }
 
-enum exit_status command_connect(const struct command_line *line, gf_client **client)
+/* Returns false if the command is not about a job of `gradfold worker` on this machine. */
+static bool find_job_directory(const struct command_line *line, const char *job,
+                               struct job_directory *directory)
 {
     struct running_servers running;
+    struct job_directories directories;
     const char *address = command_line_text(line, "server");
     if (!has_default_server(line))
-        return connect_to(address, line, client);
+        return false;
     running_servers_find(&running);
-    const struct running_server *server = running_server_of_job(&running, line->operands[0]);
-    /* The server of a different job can have the default port. */
-    if (server != NULL && (running_server_at(&running, address) != NULL || !port_is_open(address)))
-        address = server->listen[0];
-    return connect_to(address, line, client);
+    /* A server on the default port comes first, unless it is that of a different job. */
+    if (running_server_at(&running, address) == NULL && port_is_open(address))
+        return false;
+    const struct running_server *server = running_server_of_job(&running, job);
+    job_directories_find(&directories, job);
+    if (server == NULL && directories.n == 0)
+        return false;
+    *directory = server != NULL ? server->directory : directories.one[0];
+    return true;
+}
+
+static enum exit_status connect_to_directory(const struct job_directory *directory,
+                                             const struct command_line *line, gf_client **client)
+{
+    struct running_servers running;
+    running_servers_find(&running);
+    if (running_server_of_job(&running, directory->job) == NULL) {
+        const enum exit_status status = ended_job_start_server(directory);
+        if (status != STATUS_DONE)
+            return status;
+        running_servers_find(&running);
+    }
+    const struct running_server *server = running_server_of_job(&running, directory->job);
+    return connect_to(server->listen[0], directory->job, line, client);
+}
+
+enum exit_status command_connect(const struct command_line *line, gf_client **client)
+{
+    struct job_directory directory;
+    const char *job = line->operands[0];
+    if (find_job_directory(line, job, &directory))
+        return connect_to_directory(&directory, line, client);
+    return connect_to(command_line_text(line, "server"), job, line, client);
 }
 
 typedef enum exit_status server_task(const struct command_line *line, const char *address,
@@ -87,7 +119,7 @@ static enum exit_status ask_each_server(const struct command_line *line, server_
         return print_failure(STATUS_USAGE, "cannot use address '%.300s': %s", list, wrong);
     for (size_t i = 0; i < servers.n; i++) {
         gf_client *client = NULL;
-        enum exit_status one = connect_to(servers.text[i], line, &client);
+        enum exit_status one = connect_to(servers.text[i], NULL, line, &client);
         if (one == STATUS_DONE)
             one = task(line, servers.text[i], client, found);
         gf_close(client);
@@ -407,19 +439,10 @@ const struct command_option delete_options[] = {
     OPTION_HELP,
 };
 
-static enum exit_status delete_files(const struct command_line *line, const char *job,
-                                     size_t *n_files)
+static enum exit_status delete_files(const struct command_line *line, const char *directory,
+                                     const char *job, size_t *n_files)
 {
-    const char *directory = command_line_text(line, "checkpoint-dir");
     struct job_folder folder;
-    const char *usual = getenv(CHECKPOINT_DIR_VARIABLE);
-    if ((directory == NULL || directory[0] == '\0') && usual != NULL && usual[0] != '\0')
-        print_failure(STATUS_DONE,
-                      "the files of job '%s' stay, so it can return. To remove them, add "
-                      "--checkpoint-dir \"$" CHECKPOINT_DIR_VARIABLE "\"",
-                      job);
-    if (directory == NULL || directory[0] == '\0')
-        return STATUS_DONE;
     if (job_folder_init(&folder, directory, job, &(struct storage_options){NULL, NULL}) != 0) {
         job_folder_free(&folder);
         return print_failure(STATUS_FILE, "cannot delete job '%s' from the checkpoint folder: %s",
@@ -438,35 +461,83 @@ static enum exit_status delete_files(const struct command_line *line, const char
     return STATUS_DONE;
 }
 
-/* client: NULL if no server answers. Workers then pass the folder's tombstone on. */
+static enum exit_status delete_files_of_option(const struct command_line *line, const char *job,
+                                               size_t *n_files)
+{
+    const char *directory = command_line_text(line, "checkpoint-dir");
+    const char *usual = getenv(CHECKPOINT_DIR_VARIABLE);
+    if (directory != NULL && directory[0] != '\0')
+        return delete_files(line, directory, job, n_files);
+    if (usual != NULL && usual[0] != '\0')
+        print_failure(STATUS_DONE,
+                      "the files of job '%s' stay, so it can return. To remove them, add "
+                      "--checkpoint-dir \"$" CHECKPOINT_DIR_VARIABLE "\"",
+                      job);
+    return STATUS_DONE;
+}
+
+/* client: NULL if no server answers. Workers then pass the folder's tombstone on.
+ * is_known: the job exists even if the server lacks it. */
 static enum exit_status delete_job_and_files(const struct command_line *line, gf_client *client,
-                                             const char *job)
+                                             const char *job, bool is_known)
 {
     size_t n_files = 0;
     gf_error error;
-    enum exit_status status = delete_files(line, job, &n_files);
+    enum exit_status status = delete_files_of_option(line, job, &n_files);
     if (status != STATUS_DONE || client == NULL)
         return status;
     const gf_code code = gf_job_delete(client, job, NULL, GF_DEFAULT_TIMEOUT, &error);
     if (code == GF_NOT_FOUND && n_files > 0)
         return STATUS_DONE;
-    status = print_call(code, &error, NULL, "delete job", job);
+    if (code != GF_NOT_FOUND || !is_known)
+        status = print_call(code, &error, NULL, "delete job", job);
     if (status == STATUS_DONE && !command_line_on(line, "quiet"))
         printf("job %s is deleted\n", job);
     return status;
 }
 
+static enum exit_status delete_job_of_worker(const struct command_line *line,
+                                             const struct job_directory *directory)
+{
+    gf_client *client = NULL;
+    enum exit_status status = STATUS_DONE;
+    if (!ended_job_is_erased(directory))
+        status = connect_to_directory(directory, line, &client);
+    if (status == STATUS_DONE)
+        status = delete_job_and_files(line, client, directory->job, true);
+    gf_close(client);
+    if (status == STATUS_DONE && directory->is_home_remote) {
+        char folder[PATH_MAX];
+        home_checkpoint_folder(folder);
+        status = delete_files(line, folder, directory->job, &(size_t){0});
+    }
+    if (status == STATUS_DONE)
+        status = job_directory_forget(directory, command_line_on(line, "quiet"));
+    return status;
+}
+
+static enum exit_status delete_job(const struct command_line *line, const char *job)
+{
+    struct job_directory directory;
+    gf_client *client = NULL;
+    if (find_job_directory(line, job, &directory))
+        return delete_job_of_worker(line, &directory);
+    const enum exit_status connected =
+        connect_to(command_line_text(line, "server"), job, line, &client);
+    const enum exit_status deleted = delete_job_and_files(line, client, job, false);
+    gf_close(client);
+    return connected != STATUS_DONE ? connected : deleted;
+}
+
 /* An error with one job does not stop the others. The first error decides the exit status. */
 enum exit_status delete_command(const struct command_line *line)
 {
-    gf_client *client = NULL;
-    enum exit_status status = command_connect(line, &client);
+    enum exit_status status = STATUS_DONE;
     for (int i = 0; i < line->n_operands; i++) {
-        const enum exit_status one = delete_job_and_files(line, client, line->operands[i]);
+        const enum exit_status one = delete_job(line, line->operands[i]);
         if (status == STATUS_DONE)
             status = one;
     }
-    gf_close(client);
     return status;
 }
 

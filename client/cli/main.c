@@ -29,7 +29,9 @@ static const struct command commands[] = {
      RUN(close)},
     {"delete", "delete jobs", "JOB...", "JOB", INT_MAX,
      "Deletes jobs and their sums. Workers that wait for the job get the error\n"
-     "NOT_FOUND. If one job cannot be deleted, the others still are.",
+     "NOT_FOUND. If one job cannot be deleted, the others still are. For a job of\n"
+     "`gradfold worker`, also removes the job's secret from this machine, and names\n"
+     "the other members, which may still hold copies.",
      RUN(delete)},
     {"export", "write the checkpoint of an elastic job to a file", "JOB FILE", "JOB", 2,
      "Writes the newest checkpoint of an elastic job as a safetensors file, with its\n"

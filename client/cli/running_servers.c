@@ -5,8 +5,11 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <sys/time.h>
 #include <unistd.h>
+
+static struct running_servers added_servers;
 
 /* Returns 0 if the address has no port. */
 static uint16_t port_of(const char *address)
@@ -41,12 +44,11 @@ bool port_is_open(const char *address)
     return is_open;
 }
 
-/* Returns false if the file lacks an address for HTTP or for workers. */
-static bool read_ports(struct running_server *server)
+bool running_server_read_ports(struct running_server *server, const char *name)
 {
-    char path[PATH_MAX + 16];
+    char path[PATH_MAX + NAME_MAX];
     char line[PATH_MAX];
-    snprintf(path, sizeof path, "%s/server.ports", server->folder);
+    snprintf(path, sizeof path, "%s/%s", server->directory.server_path, name);
     FILE *file = fopen(path, "re");
     if (file == NULL)
         return false;
@@ -61,10 +63,36 @@ static bool read_ports(struct running_server *server)
     return server->admin[0] != '\0' && server->n_listen > 0;
 }
 
-/* Returns false if the link is of a different host, or stale. */
-static bool read_link(struct running_server *server, const char *folder, const char *name)
+/* -- Links -- */
+
+static void path_in_state_home(const char *name, char path[static PATH_MAX])
 {
-    char host[HOST_NAME_MAX + 1] = "";
+    const char *state = getenv("XDG_STATE_HOME");
+    const char *home = getenv("HOME");
+    path[0] = '\0';
+    if (state != NULL && state[0] == '/')
+        snprintf(path, PATH_MAX, "%s/%s", state, name);
+    else if (home != NULL)
+        snprintf(path, PATH_MAX, "%s/.local/state/%s", home, name);
+}
+
+void home_checkpoint_folder(char path[static PATH_MAX])
+{
+    path_in_state_home("gradfold-workers", path);
+}
+
+struct job_link {
+    struct job_directory directory;
+    unsigned long admin_port;
+    struct timespec made;
+};
+
+/* Returns false if the link is of a different host, or leads nowhere. */
+static bool read_link(struct job_link *link, const char *folder, const char *name)
+{
+    struct job_directory *directory = &link->directory;
+    char host[HOST_NAME_MAX + 1] = "", path[PATH_MAX + NAME_MAX];
+    struct stat status;
     gethostname(host, sizeof host - 1);
     const size_t n = strlen(host);
     if (strncmp(name, host, n) != 0 || name[n] != '@')
@@ -73,32 +101,121 @@ static bool read_link(struct running_server *server, const char *folder, const c
     const char *port = strrchr(job, '@');
     if (port == NULL)
         return false;
-    snprintf(server->job, sizeof server->job, "%.*s", (int)(port - job), job);
-    if (snprintf(server->folder, PATH_MAX, "%s/%s", folder, name) >= PATH_MAX)
+    snprintf(directory->job, sizeof directory->job, "%.*s", (int)(port - job), job);
+    link->admin_port = strtoul(port + 1, NULL, 10);
+    snprintf(path, sizeof path, "%s/%s", folder, name);
+    if (lstat(path, &status) != 0 || realpath(path, directory->path) == NULL)
         return false;
-    if (!read_ports(server))
+    link->made = status.st_mtim;
+    snprintf(path, sizeof path, "%s/server", directory->path);
+    directory->is_home_remote = lstat(path, &status) == 0;
+    const char *server_path = directory->is_home_remote ? path : directory->path;
+    return snprintf(directory->server_path, PATH_MAX, "%s", server_path) < PATH_MAX;
+}
+
+static int compare_newest_first(const void *left, const void *right)
+{
+    const struct job_link *a = left, *b = right;
+    if (a->made.tv_sec != b->made.tv_sec)
+        return a->made.tv_sec > b->made.tv_sec ? -1 : 1;
+    return (a->made.tv_nsec < b->made.tv_nsec) - (a->made.tv_nsec > b->made.tv_nsec);
+}
+
+/* Returns the links of this host, the newest first, for the caller to free. */
+static struct job_link *read_links(size_t *n)
+{
+    char folder[PATH_MAX];
+    struct job_link *links = NULL;
+    *n = 0;
+    path_in_state_home("gradfold/running", folder);
+    DIR *names = opendir(folder);
+    if (names == NULL)
+        return NULL;
+    for (const struct dirent *name; (name = readdir(names)) != NULL;) {
+        struct job_link *grown = realloc(links, (*n + 1) * sizeof *links);
+        if (grown == NULL)
+            break;
+        links = grown;
+        *n += read_link(&links[*n], folder, name->d_name);
+    }
+    closedir(names);
+    if (*n > 1)
+        qsort(links, *n, sizeof *links, compare_newest_first);
+    return links;
+}
+
+/* A deletion removes the secret. A machine that has only loaded a job's result stores none, but has
+ * a list of members. */
+static bool has_job(const struct job_directory *directory)
+{
+    char secret[PATH_MAX + NAME_MAX], members[PATH_MAX + NAME_MAX];
+    snprintf(secret, sizeof secret, "%s/secret", directory->path);
+    snprintf(members, sizeof members, "%s/members.json", directory->path);
+    return access(secret, F_OK) == 0 || access(members, F_OK) == 0;
+}
+
+static void add_directory(struct job_directories *all, const struct job_directory *directory)
+{
+    for (size_t i = 0; i < all->n; i++)
+        if (strcmp(all->one[i].job, directory->job) == 0)
+            return;
+    if (all->n < RUNNING_SERVERS_MAX && has_job(directory))
+        all->one[all->n++] = *directory;
+}
+
+/* A container has a new host name after each start, so no link may lead to its directories. */
+static void add_default_directory(struct job_directories *all, const char *job)
+{
+    struct job_directory directory = {.is_home_remote = false};
+    char folder[PATH_MAX];
+    home_checkpoint_folder(folder);
+    snprintf(directory.job, sizeof directory.job, "%s", job);
+    if (strchr(job, '/') != NULL ||
+        snprintf(directory.path, PATH_MAX, "%s/%s", folder, job) >= PATH_MAX)
+        return;
+    memcpy(directory.server_path, directory.path, PATH_MAX);
+    add_directory(all, &directory);
+}
+
+void job_directories_find(struct job_directories *all, const char *job)
+{
+    size_t n;
+    struct job_link *links = read_links(&n);
+    all->n = 0;
+    for (size_t i = 0; i < n; i++)
+        if (job == NULL || strcmp(links[i].directory.job, job) == 0)
+            add_directory(all, &links[i].directory);
+    free(links);
+    if (job != NULL)
+        add_default_directory(all, job);
+}
+
+/* -- Servers -- */
+
+static bool read_server(struct running_server *server, const struct job_link *link)
+{
+    server->directory = link->directory;
+    if (!running_server_read_ports(server, "server.ports"))
         return false;
-    if (strtoul(port + 1, NULL, 10) != port_of(server->admin))
+    if (link->admin_port != port_of(server->admin))
         return false; /* a later server has written the file */
     return port_is_open(server->admin);
 }
 
 void running_servers_find(struct running_servers *all)
 {
-    const char *state = getenv("XDG_STATE_HOME");
-    const char *home = getenv("HOME");
-    char folder[PATH_MAX] = "";
-    if (state != NULL && state[0] == '/')
-        snprintf(folder, sizeof folder, "%s/gradfold/running", state);
-    else if (home != NULL)
-        snprintf(folder, sizeof folder, "%s/.local/state/gradfold/running", home);
-    all->n = 0;
-    DIR *links = opendir(folder);
-    if (links == NULL)
-        return;
-    for (const struct dirent *link; all->n < RUNNING_SERVERS_MAX && (link = readdir(links));)
-        all->n += read_link(&all->one[all->n], folder, link->d_name);
-    closedir(links);
+    size_t n;
+    struct job_link *links = read_links(&n);
+    *all = added_servers;
+    for (size_t i = 0; i < n && all->n < RUNNING_SERVERS_MAX; i++)
+        all->n += read_server(&all->one[all->n], &links[i]);
+    free(links);
+}
+
+void running_servers_add(const struct running_server *server)
+{
+    if (added_servers.n < RUNNING_SERVERS_MAX)
+        added_servers.one[added_servers.n++] = *server;
 }
 
 /* A server on 0.0.0.0 is also at 127.0.0.1. */
@@ -127,7 +244,7 @@ const struct running_server *running_server_of_job(const struct running_servers 
                                                    const char *job)
 {
     for (size_t i = 0; job != NULL && i < all->n; i++)
-        if (strcmp(all->one[i].job, job) == 0)
+        if (strcmp(all->one[i].directory.job, job) == 0)
             return &all->one[i];
     return NULL;
 }

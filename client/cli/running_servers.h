@@ -1,8 +1,8 @@
-/* The servers that `gradfold worker` runs for this user on this machine.
+/* The jobs of `gradfold worker` for this user on this machine, and their servers.
  *
- * Each has a link $XDG_STATE_HOME/gradfold/running/HOSTNAME@JOB@ADMINPORT to the directory of its
- * job, with the files server.ports and identity/root.token. Machines can share a home directory, and
- * a link remains after a kill. So only links of this host whose port is open are used. */
+ * Each job has a link $XDG_STATE_HOME/gradfold/running/HOSTNAME@JOB@ADMINPORT to its directory, which
+ * job_directory.py describes. Machines can share a home directory, and a link remains after the
+ * server has stopped. So only links of this host count, and a server runs only if its port is open. */
 #pragma once
 
 #include <limits.h>
@@ -15,9 +15,26 @@ enum {
     RUNNING_ADDRESS_ROOM = 64
 };
 
-struct running_server {
+struct job_directory {
     char job[NAME_MAX + 1];
-    char folder[PATH_MAX]; /* the path of the link */
+    char path[PATH_MAX];        /* has the secret and the list of members */
+    char server_path[PATH_MAX]; /* has the server's state, key and ports; usually equals `path` */
+    bool is_home_remote;        /* so the server's directory is in $TMPDIR */
+};
+
+struct job_directories {
+    size_t n;
+    struct job_directory one[RUNNING_SERVERS_MAX];
+};
+
+/* Finds the newest directory of a job that is not deleted. job NULL: of each job. */
+void job_directories_find(struct job_directories *all, const char *job);
+
+/* The checkpoint folder of a job whose home is remote. */
+void home_checkpoint_folder(char path[static PATH_MAX]);
+
+struct running_server {
+    struct job_directory directory;
     char admin[RUNNING_ADDRESS_ROOM];
     char listen[RUNNING_ADDRESSES_MAX][RUNNING_ADDRESS_ROOM]; /* the first one is on 127.0.0.1 */
     size_t n_listen;
@@ -29,6 +46,12 @@ struct running_servers {
 };
 
 void running_servers_find(struct running_servers *all);
+
+/* Adds a server that has no link to the results of running_servers_find(). */
+void running_servers_add(const struct running_server *server);
+
+/* Returns false if the file in the server's directory lacks an address for HTTP or for workers. */
+bool running_server_read_ports(struct running_server *server, const char *name);
 
 /* Both return NULL if there is no such server. address: for workers or for HTTP. */
 const struct running_server *running_server_at(const struct running_servers *all,

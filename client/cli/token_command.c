@@ -182,7 +182,7 @@ bool own_token_read(const struct running_server *server, char text[static TOKEN_
     if (token_of_environment(text, NULL) != CODE_OK || text[0] != '\0')
         return false;
     if (server != NULL)
-        snprintf(folder, sizeof folder, "%.1000s/identity", server->folder);
+        snprintf(folder, sizeof folder, "%.1000s/identity", server->directory.server_path);
     else if (given != NULL && given[0] != '\0')
         snprintf(folder, sizeof folder, "%s", given);
     else if (!identity_default(folder))

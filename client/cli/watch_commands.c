@@ -266,7 +266,9 @@ enum exit_status status_command(const struct command_line *line)
                                            .parts = command_line_on(line, "parts"),
                                            .jobs_max = SIZE_MAX};
     struct snapshot snapshot = {.servers = NULL};
-    enum exit_status status = http_clients_open(&http, line);
+    enum exit_status status = http_clients_include_ended_jobs(line);
+    if (status == STATUS_DONE)
+        status = http_clients_open(&http, line);
     const bool taken = status == STATUS_DONE && snapshot_take(&snapshot, &http, &choice);
     if (taken && command_line_on(line, "json"))
         status = print_json(snapshot_json(&snapshot), JSON_COMPACT);

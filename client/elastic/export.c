@@ -107,6 +107,20 @@ static uint64_t live_step(const struct loop_job *job)
     return step;
 }
 
+/* A member that does not train cannot know how far the other members have come. */
+static bool check_member_is_current(struct loop_job *job, const struct server_view *source,
+                                    const struct checkpoint_head *head)
+{
+    const gf_stage stage = source->report.stage;
+    const bool is_idle_member = stage != GF_STAGE_ABSENT && stage < GF_STAGE_JOINED;
+    if (!is_idle_member || head->is_result || live_step(job) > 0)
+        return true;
+    return loop_fail(job, GF_UNAVAILABLE,
+                     "this member has only the unfinished checkpoint of step %" PRIu64
+                     " of job '%s', and other members may have continued. " OLDER_ADVICE,
+                     head->position.step, job->name);
+}
+
 /* Asks the workers for a checkpoint of the current step, and waits for it while they live. */
 static bool await_current_step(struct loop_job *job)
 {
@@ -160,6 +174,8 @@ static bool read_newest(struct loop_job *job, bool allow_older, struct loaded_ch
     log_if_copies_differ(job, &to->head);
     if (allow_older)
         return true;
+    if (!check_member_is_current(job, source, &to->head))
+        return false;
     const bool lacks_steps = source->report.steps_done > to->head.position.step;
     if (lacks_steps && !to->head.is_finish && source->report.workers == 0)
         loop_log(job, true,

@@ -4,6 +4,8 @@
  * 1. A worker without a state loads the most recent whole file, if that is ahead of all servers.
  *    From then on it is like any worker whose servers have lost their disks.
  * 2. A worker writes a file after ORDER_WRITE, and for a result or a leave().
+ * 3. If the listing before that write shows a result of other workers, as after a laptop has slept,
+ *    the worker loads that instead. On a GPU, its own result would be a second model.
  *
  * What can go wrong:
  *   1  a file is incomplete or damaged     it is skipped, with a warning
@@ -46,3 +48,8 @@ enum write_turn {
 /* Step 2: writes the state of the worker's position, unless the folder has it. Returns false if the
  * folder still lacks it. That is a failure of the loop only for the job's first file. */
 bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum write_turn turn);
+
+/* Step 3. After folder_write() has found a result, load it before the next step or claim. A damaged
+ * file is skipped, and the state then stays. */
+bool folder_has_shown_result(const gf_loop *loop);
+bool folder_load_result(gf_loop *loop);

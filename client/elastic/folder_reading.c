@@ -44,12 +44,12 @@ static bool list_folder(gf_loop *loop)
     return loop_fail(&loop->job, GF_INVALID_ARGUMENT, "%s", error.message);
 }
 
-gf_code gf_checkpoint_count_files(const char *directory, const char *job, const char *python,
-                                  size_t *count, gf_error *error)
+gf_code gf_checkpoint_find_run(const char *directory, const char *job, const char *python,
+                               uint64_t *run, gf_error *error)
 {
     struct job_folder folder;
     struct error message = {.code = CODE_OK};
-    *count = 0;
+    *run = 0;
     int failure = job_folder_init(&folder, directory, job, &(struct storage_options){python, NULL});
     if (failure != 0) {
         error_set(&message, CODE_INVALID_ARGUMENT, CANNOT_KEEP_JOB, job, folder.reason.message);
@@ -57,8 +57,11 @@ gf_code gf_checkpoint_count_files(const char *directory, const char *job, const 
         failure = job_folder_list(&folder);
         job_folder_explain_listing(&folder, failure, &message);
     }
-    for (size_t i = 0; i < folder.n_files; i++)
-        *count += folder_file_is_checkpoint(&folder.files[i]);
+    for (size_t i = 0; i < folder.n_files && *run == 0; i++) {
+        const struct folder_file *file = &folder.files[i];
+        if (job_folder_tombstone(&folder, file->run) == NULL)
+            *run = file->run;
+    }
     job_folder_free(&folder);
     return failure == 0 ? GF_OK : report(error, GF_INVALID_ARGUMENT, "%s", message.message);
 }
@@ -219,6 +222,27 @@ static bool load_file(gf_loop *loop, const struct folder_file *file,
     loop_log(job, false, "loading the checkpoint '%s'",
              job_folder_path(&loop->folder->files, file, path));
     return user_state_take_fetched(loop);
+}
+
+bool folder_has_shown_result(const gf_loop *loop)
+{
+    return loop->folder != NULL && loop->folder->result.is_complete;
+}
+
+bool folder_load_result(gf_loop *loop)
+{
+    const struct folder_file file = loop->folder->result;
+    struct checkpoint_file content = {.content = NULL};
+    loop->folder->result.is_complete = false;
+    loop_log(&loop->job, false,
+             "other workers have finished job '%s', so this one loads their result",
+             loop->job.name);
+    if (read_whole_file(loop, &file, &content))
+        load_file(loop, &file, &content);
+    else
+        loop->folder->has_damaged_result = true;
+    checkpoint_file_free(&content);
+    return !loop_has_failed(loop);
 }
 
 /* A file that is not ahead is not read, because the servers are the faster source. */

@@ -40,6 +40,8 @@ struct write_result {
     size_t n_made_room;    /* files that were deleted because the folder was full */
     bool has_other_run;    /* the folder has a complete file of a different live run */
     bool lacks_first_file; /* the listing shows that no file has come since the worker's start */
+    struct folder_file
+        job_result; /* if `is_complete`: the task has found it, and written nothing */
     struct error reason;
     struct error deletion_reason;
 };
@@ -51,6 +53,8 @@ struct write_task {
     uint64_t kept_step;  /* of a file that is not deleted as old */
     uint64_t whole_step; /* of a file that is not deleted even for room; 0: none */
     bool trusts_listing; /* a complete file of the same position makes the write needless */
+    bool looks_for_result;
+    uint64_t planned_steps; /* a file of this step is a result, too */
     char *buffer;
 };
 
@@ -110,6 +114,17 @@ static void describe_listing(const struct write_task *task, struct write_result 
         newest_step == 0 ? task->folder.has_marker : newest_step == task->kept_step;
 }
 
+static struct folder_file find_job_result(const struct write_task *task)
+{
+    for (size_t i = 0; task->looks_for_result && i < task->folder.n_files; i++) {
+        const struct folder_file *file = &task->folder.files[i];
+        const bool ends_job = file->kind == FILE_LAST || file->step == task->planned_steps;
+        if (file->is_complete && file->run == task->file.run && ends_job)
+            return *file;
+    }
+    return (struct folder_file){.is_complete = false};
+}
+
 static void *write_task_run(void *context)
 {
     struct write_task *task = context;
@@ -118,7 +133,9 @@ static void *write_task_run(void *context)
     result.reason = task->folder.reason;
     if (result.failure == 0) {
         describe_listing(task, &result);
-        write_and_prune(task, &result);
+        result.job_result = find_job_result(task);
+        if (!result.job_result.is_complete)
+            write_and_prune(task, &result);
     }
     job_folder_free(&task->folder);
     free(task);
@@ -143,6 +160,15 @@ static bool must_upload_now(const struct file_stream *stream)
 {
     return stream->turn != WRITE_LAST && stream->loop->job.wants_to_leave &&
            clock_now_ms() >= stream->begun_ms + LEAVING_WRITE_MS;
+}
+
+/* A worker that leaves has no time for a download, and publishes nothing. The last write and a
+ * finish() after the planned steps would only find the file of the worker's own group. */
+static bool should_look_for_result(const struct file_stream *stream)
+{
+    const gf_loop *loop = stream->loop;
+    const bool has_result = stream->turn == WRITE_LAST || loop->loaded.is_result;
+    return !has_result && !loop->job.wants_to_leave && !loop->folder->has_damaged_result;
 }
 
 static bool start_write_task(void *context, uint64_t file_bytes)
@@ -170,6 +196,8 @@ static bool start_write_task(void *context, uint64_t file_bytes)
                                 .whole_step = folder->has_skipped ? folder->own.step : 0,
                                 /* After a failed upload, a mount may list the file as complete. */
                                 .trusts_listing = !folder->has_skipped && !folder->has_failed,
+                                .looks_for_result = should_look_for_result(stream),
+                                .planned_steps = stream->loop->work.planned_steps,
                                 .buffer = (char *)(task + 1)};
     job_folder_share(&task->folder, &folder->files);
     sigfillset(&all);
@@ -363,6 +391,10 @@ bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum wri
     const char *why = stream_file(&stream, state, &error);
     if (why != NULL && stream.result.n_made_room > 0)
         why = stream_file(&stream, state, &error);
+    if (why == NULL && stream.result.job_result.is_complete) {
+        folder->result = stream.result.job_result;
+        return false;
+    }
     if (why != NULL && is_failure_fatal(&stream))
         return loop_fail(job, GF_INVALID_ARGUMENT,
                          "cannot write the first checkpoint to the folder '%.150s': %.200s. The "

@@ -90,6 +90,8 @@ static bool begin_step(gf_loop *loop)
 {
     if (!recovery_sync(loop, WANT(STEP)))
         return false;
+    if (folder_has_shown_result(loop))
+        return folder_load_result(loop);
     diagnose_lag(loop);
     if (recovery_has_fetched(loop))
         return user_state_take_fetched(loop);

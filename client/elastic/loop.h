@@ -70,11 +70,14 @@ struct gradient_stream {
 /* See elastic/folder.h. */
 struct loop_folder {
     struct job_folder files;
-    struct folder_file own;  /* the last file that this worker has written or loaded */
-    uint64_t first_step;     /* of the newest file at the worker's start, which it never deletes */
-    bool has_skipped;        /* a file was damaged, so a file's name proves nothing */
-    bool has_warned;         /* of the skipped files */
-    bool is_prepared;        /* a listing without checkpoints was checked, and is believed */
+    struct folder_file own;    /* the last file that this worker has written or loaded */
+    struct folder_file result; /* of other workers, if `is_complete`; it is not loaded yet */
+    uint64_t first_step; /* of the newest file at the worker's start, which it never deletes */
+    bool has_skipped;    /* a file was damaged, so a file's name proves nothing */
+    bool
+        has_damaged_result; /* `result` could not be loaded, so the worker finishes the job itself */
+    bool has_warned;        /* of the skipped files */
+    bool is_prepared;       /* a listing without checkpoints was checked, and is believed */
     unsigned empty_listings; /* in a row, of a job directory that exists */
     int channel;             /* to the thread of a write that has not ended; -1: there is none */
     bool has_tried;          /* the worker has begun a write before */

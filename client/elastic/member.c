@@ -1,21 +1,21 @@
 /* gf_member: decides whether a machine may train. docs/design/members.md has the reasons.
  *
- * 1. A member begins as GF_STAGE_WAITING. It asks its own server, the addresses of its line, and all
- *    members that its disk remembers.
- * 2. It joins as soon as it meets a member that trains, or one of its own last step.
- * 3. Without that, it joins only if it was alone in its last step, if it is the job's first machine,
- *    or if a checkpoint folder or the user decides.
+ * 1. A member begins as GF_STAGE_WAITING. It asks its own server, the addresses of its join command,
+ *    and all members that its disk remembers.
+ * 2. It joins as soon as it meets a member that trains.
+ * 3. Otherwise it joins only if it is the job's first machine, if it knows that no other member has
+ *    continued without it, or if a shared checkpoint folder or the user decides.
  * 4. From then on it notes who takes part in the job's steps, for its next start.
  *
+ * A member that has not joined starts its workers only to load the result of a finished job.
+ *
  * What can go wrong:
- *   2  a member has a different run than this disk   the member fails, and has announced nothing
- *   3  an address of the line has a different key    the same
- *   3  the line leads to a job that has not begun    a member with a run waits until it has
- *   3  nobody answers                                the member waits without a limit
- *   4  the first machine ends before the job begins  the member fails */
+ *   2  a member has a different run than this disk     the member fails, and has announced nothing
+ *   3  the join command leads to a job that is new     a member with a run waits until it has begun
+ *   3  nobody answers, or only with a different key    the member waits without a limit
+ *   4  the first machine ends before the job begins    the member fails */
 #include "gradfold/member.h"
 
-#include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -32,20 +32,22 @@ enum {
     MEETING_MS = 6000,
     RETRY_MS_MAX = 1000,
     /* A step that ends just after a member has vanished can still have its work in it. */
-    STEPS_WITHOUT_MEMBER = 2
+    STEPS_WITHOUT_MEMBER = 2,
+    HEARD_DEPTH_MAX = ROSTER_MAX + 1
 };
 
 struct gf_member {
     struct loop_job job;
     struct roster roster;
-    gf_member_args args; /* only the flags */
+    gf_member_args args; /* only the flags and numbers, which follow what the member learns */
     uint64_t opened_ms;
+    uint64_t saw_no_training_ms; /* when the waiting member last saw no other member train */
     bool has_joined;
-    bool lacks_members;
     bool has_seen_new_job; /* stays set if that job's machine is started again */
     uint64_t steps;        /* the most that a server has reported since the member has joined */
     gf_member_info others[ROSTER_MAX];
     char detours[SERVERS_MAX * SERVER_TEXT_MAX];
+    gf_error refusal;
 };
 
 #define entry_each(entry, member)                              \
@@ -57,7 +59,7 @@ static struct server_view *own_server(const gf_member *member)
     return member->job.servers->all;
 }
 
-static bool has_line(const gf_member *member)
+static bool has_join_command(const gf_member *member)
 {
     return member->job.given->n_links > 1;
 }
@@ -68,7 +70,19 @@ static uint64_t live_run_of(const gf_member *member, const struct roster_entry *
     return tombstone_list_find(&member->job.tombstones, entry->run) == RUN_LIVES ? entry->run : 0;
 }
 
-/* -- Joining -- */
+/* The run of the state that this machine's workers would load. 0: there is none. */
+static uint64_t disk_run(const gf_member *member)
+{
+    const uint64_t run = member->args.run;
+    return tombstone_list_find(&member->job.tombstones, run) == RUN_LIVES ? run : 0;
+}
+
+static bool has_looked_for_members(const gf_member *member)
+{
+    return clock_now_ms() >= member->opened_ms + MEETING_MS;
+}
+
+/* -- What the other members tell -- */
 
 /* True if each address has answered or refused, or has had this time. */
 static bool has_tried_all(const gf_member *member, uint32_t ms)
@@ -79,140 +93,174 @@ static bool has_tried_all(const gf_member *member, uint32_t ms)
     return true;
 }
 
-static bool was_in_last_step(gf_member *member, uint64_t id)
+/* A member without a run may belong to a new training, which must not get this disk's old one. */
+static bool is_present_with_same_run(const gf_member *member, const struct roster_entry *other)
+{
+    const uint64_t own_run = disk_run(member);
+    if (other->info.stage == GF_STAGE_ABSENT)
+        return false;
+    return own_run == 0 || live_run_of(member, other) == own_run;
+}
+
+/* A member that has finished is no reason to train: it may vanish before this machine has loaded
+ * the result. A member that is leaving counts while its server can still hand the job over. */
+static bool is_training(const gf_member *member, const struct roster_entry *other)
+{
+    const gf_stage stage = other->info.stage;
+    if (!is_present_with_same_run(member, other) || other->has_result || stage == GF_STAGE_WAITING)
+        return false;
+    return stage >= GF_STAGE_JOINED || (other->info.is_reached && live_run_of(member, other) != 0);
+}
+
+static bool sees_training_member(gf_member *member)
 {
     entry_each (entry, member)
-        if (entry->info.id == id && entry->info.was_in_last_step)
+        if (is_training(member, entry))
             return true;
     return false;
 }
 
-/* A waiting member is as stale as this one, unless both have made their last step together. A member
- * without a run may belong to a new training, which must not get this disk's old one. */
-static bool vouches(gf_member *member, const struct roster_entry *other)
-{
-    const uint64_t own_run = member->roster.own.run, run = live_run_of(member, other);
-    if (other->info.stage == GF_STAGE_ABSENT || (own_run != 0 && run != own_run))
-        return false;
-    if (other->info.stage >= GF_STAGE_JOINED)
-        return true;
-    if (other->info.stage != GF_STAGE_WAITING) /* it leaves, but its server still has the job */
-        return run != 0;
-    if (member->has_seen_new_job || !has_tried_all(member, SUSPECT_MS))
-        return false;
-    return run != 0 && run == own_run && was_in_last_step(member, other->info.id);
-}
-
-static bool has_met_member(gf_member *member)
+/* A member announces its result a moment after its workers have copied that to all servers that
+ * they know. So a machine with a state of its own watches the member for longer than that. */
+static bool has_met_training_member(gf_member *member)
 {
     if (own_server(member)->report.stage >= GF_STAGE_JOINED) /* a second command of this machine */
         return true;
+    if (!sees_training_member(member)) {
+        member->saw_no_training_ms = clock_now_ms();
+        return false;
+    }
+    return disk_run(member) == 0 || clock_now_ms() >= member->saw_no_training_ms + SUSPECT_MS;
+}
+
+static bool is_result_on_other_member(gf_member *member)
+{
     entry_each (entry, member)
-        if (vouches(member, entry))
+        if (is_present_with_same_run(member, entry) && entry->has_result)
             return true;
     return false;
 }
 
-/* Have all members that this one has met come back, too, and is one of its last step still away? */
-static bool lacks_member_of_last_step(gf_member *member)
+/* The server of a member that has joined stays until this machine has loaded the result. */
+static bool is_result_offered(gf_member *member)
 {
-    bool is_one_absent = false;
     entry_each (entry, member) {
-        if (entry->info.stage >= GF_STAGE_JOINED)
-            return false;
-        is_one_absent |= entry->info.was_in_last_step && entry->info.stage == GF_STAGE_ABSENT;
+        const bool has_joined = entry->info.stage != GF_STAGE_WAITING;
+        if (is_present_with_same_run(member, entry) && entry->has_result && has_joined)
+            return true;
     }
-    return is_one_absent;
+    return false;
+}
+
+/* Finds a member by its id, because it may have returned with a new address. One that waits without
+ * a run was stopped before its workers got a state. NULL: the member is absent. */
+static const struct roster_entry *find_returned(gf_member *member, uint64_t id)
+{
+    entry_each (entry, member) {
+        const bool waits_without_run = entry->info.stage == GF_STAGE_WAITING && entry->run == 0;
+        if (entry->info.id == id && (is_present_with_same_run(member, entry) || waits_without_run))
+            return entry;
+    }
+    return NULL;
+}
+
+/* 0 if a member of this machine's last step is absent, and otherwise one more than the smallest
+ * depth of those members. For example, A made its last step with B, B continued with C, and C with
+ * D. While D is absent, C announces 0, B announces 1, and A cannot count beyond 2. When all are
+ * present, the depths grow with each announcement. */
+static uint32_t count_heard_depth(gf_member *member)
+{
+    uint32_t depth = HEARD_DEPTH_MAX;
+    if (disk_run(member) != 0 && !member->args.has_joined_before) /* its last step is unknown */
+        return 0;
+    entry_each (entry, member) {
+        if (!entry->info.was_in_last_step)
+            continue;
+        const struct roster_entry *returned = find_returned(member, entry->info.id);
+        if (returned == NULL)
+            return 0;
+        if (returned->has_result && !member->roster.own.has_result) /* it may vanish with that */
+            return 0;
+        depth = MIN(depth - 1, returned->heard_depth) + 1;
+    }
+    return depth;
+}
+
+/* No chain of members that leads to an absent one is longer than the number of present members. A
+ * machine that was alone in its last step has the greatest depth from its start. */
+static bool has_heard_from_all(gf_member *member)
+{
+    uint32_t n_present = 0;
+    entry_each (entry, member)
+        n_present += entry->info.stage != GF_STAGE_ABSENT;
+    return member->roster.own.heard_depth > n_present;
+}
+
+/* Whoever has continued without this machine has then saved its steps in this machine's folder. */
+static bool shares_folder_with_all(gf_member *member)
+{
+    entry_each (entry, member)
+        if (entry->info.was_in_last_step && entry->info.folder != member->args.folder)
+            return false;
+    return member->args.folder != 0;
 }
 
 /* The new job's run will show whether it is this disk's training, as after a resume from a folder. A
  * server that waits is no sign of a new job, because an empty disk may have replaced a lost one. */
-static bool line_leads_to_new_job(const gf_member *member)
+static bool join_command_leads_to_new_job(const gf_member *member)
 {
-    if (member->roster.own.run == 0)
+    if (disk_run(member) == 0)
         return false;
     server_each (server, member->job.servers) {
-        const bool is_of_line = !server->is_learned && server != own_server(member);
+        const bool is_named = !server->is_learned && server != own_server(member);
         const bool may_train =
             server->state == SERVER_ANSWERS && server->report.stage >= GF_STAGE_JOINED;
-        if (is_of_line && may_train && server_live_run(&member->job, server) == 0)
+        if (is_named && may_train && server_live_run(&member->job, server) == 0)
             return true;
     }
     return false;
-}
-
-static bool comes_back(const gf_member *member)
-{
-    return member->args.has_seen_step && member->roster.own.run != 0;
-}
-
-/* Can no other machine have gone on without this one? */
-static bool has_newest_state(gf_member *member)
-{
-    if (!comes_back(member))
-        return !has_line(member);
-    entry_each (entry, member)
-        if (entry->info.was_in_last_step)
-            return false;
-    return true;
 }
 
 /* A member that waits has no right to the name either, so two such members do not end each other. */
 static bool check_is_same_training(gf_member *member)
 {
     struct loop_job *job = &member->job;
-    const uint64_t own_run = member->roster.own.run;
+    const uint64_t own_run = disk_run(member);
     server_each (server, job->servers) {
         const uint64_t run = server_live_run(job, server);
         if (own_run != 0 && run != 0 && run != own_run && server->report.stage != GF_STAGE_WAITING)
             return loop_fail(job, GF_CONFLICT,
-                             "%.127s has a different training of this name than this machine, "
-                             "which has saved step %" PRIu64,
-                             server_title(server), own_server(member)->report.saved_step);
+                             "%.127s has a different training of this name than this machine",
+                             server_title(server));
     }
     return true;
 }
 
-static bool check_line_is_valid(gf_member *member)
-{
-    server_each (server, member->job.servers) {
-        if (server->is_learned || server->state != SERVER_REFUSES)
-            continue;
-        if (server->fault.code != GF_UNAUTHENTICATED)
-            return loop_fail_with(&member->job, &server->fault);
-        return loop_fail(&member->job, GF_UNAUTHENTICATED,
-                         "%.127s does not have the secret of this line", server->control->text);
-    }
-    return true;
-}
+/* -- Joining -- */
 
-/* For a member that has met nobody. Sets has_joined if it may train nevertheless. */
-static bool decide_without_members(gf_member *member)
+/* For a member that has met nobody who trains. */
+static bool may_train_on_own_state(gf_member *member)
 {
     const gf_member_args *args = &member->args;
-    const bool has_run = member->roster.own.run != 0;
-    const bool has_waited = clock_now_ms() >= member->opened_ms + MEETING_MS;
-    if (!has_tried_all(member, SUSPECT_MS))
+    const bool has_waited = has_looked_for_members(member);
+    if (args->continues_alone)
         return true;
-    if (!check_is_same_training(member))
+    if (member->has_seen_new_job || args->is_join_command_new)
         return false;
-    const bool has_state = own_server(member)->report.checkpoint.exists || args->has_folder;
-    if (args->continues_alone && (has_line(member) || has_run) && !has_state)
-        return loop_fail(&member->job, GF_NOT_FOUND, "this machine has no checkpoint of the job");
-    if (member->has_seen_new_job && !args->continues_alone)
-        return true;
-    if (args->continues_alone || has_newest_state(member)) {
-        /* This disk may replace a lost one, whose address the other members still try. */
-        const bool may_be_known = !has_run && args->has_given_secret && !args->continues_alone;
-        member->has_joined = has_waited || !may_be_known;
-        return true;
-    }
-    if (!has_tried_all(member, MEETING_MS))
-        return true;
-    if (!check_line_is_valid(member))
+    if (is_result_on_other_member(member) && !member->roster.own.has_result)
         return false;
-    member->has_joined = comes_back(member) && args->has_folder && has_waited;
-    return true;
+    /* The first machine begins the job. But with a given secret, this disk may replace a lost one,
+     * whose address the other members still try. */
+    if (disk_run(member) == 0)
+        return !has_join_command(member) && (has_waited || !args->has_given_secret);
+    /* The job has run without other machines so far, or a worker has only loaded from the folder. */
+    if (!args->has_joined_before)
+        return !has_join_command(member);
+    if (sees_training_member(member)) /* has_met_training_member() decides in a moment */
+        return false;
+    if (has_heard_from_all(member))
+        return true;
+    return shares_folder_with_all(member) && has_waited;
 }
 
 static bool decide_on_joining(gf_member *member)
@@ -222,11 +270,15 @@ static bool decide_on_joining(gf_member *member)
         return loop_fail_with(&member->job, &own->fault);
     if (member->has_joined || own->report.stage == GF_STAGE_ABSENT)
         return true;
-    member->has_seen_new_job |= line_leads_to_new_job(member);
-    if (!has_met_member(member))
-        return decide_without_members(member);
-    member->has_joined = true;
-    member->lacks_members = lacks_member_of_last_step(member);
+    member->has_seen_new_job |= join_command_leads_to_new_job(member);
+    member->has_joined = has_met_training_member(member);
+    if (!member->has_joined && has_tried_all(member, SUSPECT_MS)) {
+        if (!check_is_same_training(member))
+            return false;
+        member->has_joined = may_train_on_own_state(member);
+    }
+    if (member->has_joined || disk_run(member) == 0 || is_result_offered(member))
+        member->args.is_join_command_new = false;
     return true;
 }
 
@@ -263,7 +315,13 @@ static gf_stage stage_of(gf_member *member, gf_stage departure)
         return GF_STAGE_WAITING;
     if (departure != GF_STAGE_ABSENT)
         return departure;
-    return has_line(member) || knows_run(member) ? GF_STAGE_JOINED : GF_STAGE_FIRST;
+    return has_join_command(member) || knows_run(member) ? GF_STAGE_JOINED : GF_STAGE_FIRST;
+}
+
+static void announce_at_once(gf_member *member)
+{
+    server_each (server, member->job.servers)
+        server->check.due_ms = 0;
 }
 
 static void describe_own_member(gf_member *member)
@@ -275,6 +333,12 @@ static void describe_own_member(gf_member *member)
     own->info.id = call_activity(member->job.client, server->control).disk_id;
     own->server = server->id;
     own->run = server_live_run(&member->job, server);
+    const bool has_result = own->run != 0 && server->report.checkpoint.is_result;
+    if (has_result != own->has_result)
+        announce_at_once(member);
+    own->has_result = has_result;
+    if (server->report.run != 0)
+        member->args.run = server->report.run;
 }
 
 static void announce_stage(gf_member *member, gf_stage stage)
@@ -282,12 +346,11 @@ static void announce_stage(gf_member *member, gf_stage stage)
     if (stage == member->roster.own.info.stage)
         return;
     member->roster.own.info.stage = stage;
-    server_each (server, member->job.servers)
-        server->check.due_ms = 0;
+    announce_at_once(member);
 }
 
-/* A member is added at once, and removed only after steps without it. So a mistake makes a machine
- * wait, and never lets it train from a stale state. */
+/* A member is added at once, even before the first step has ended, and is removed only after steps
+ * without it. So a mistake makes a machine wait, and never lets it train from a stale state. */
 static void note_last_step(gf_member *member)
 {
     const struct loop_job *job = &member->job;
@@ -297,9 +360,6 @@ static void note_last_step(gf_member *member)
     server_each (server, job->servers)
         if (run != 0 && server_live_run(job, server) == run)
             member->steps = MAX(member->steps, server->report.steps_done);
-    if (member->steps == 0)
-        return;
-    member->args.has_seen_step = true;
     entry_each (entry, member) {
         const bool takes_part =
             entry->info.stage != GF_STAGE_ABSENT && entry->info.stage != GF_STAGE_WAITING;
@@ -330,36 +390,68 @@ static const char *list_detours(gf_member *member)
     return member->detours;
 }
 
-/* The workers learn the other members from their own server, so that must have heard of the join. */
-static bool may_start_workers(const gf_member *member)
+/* Two jobs can follow each other on one port, so a different key is no reason to give up. */
+static const char *explain_refusal(gf_member *member)
+{
+    server_each (server, member->job.servers) {
+        if (server->state != SERVER_REFUSES)
+            continue;
+        if (server->fault.code != GF_UNAUTHENTICATED)
+            return server->fault.message;
+        report(&member->refusal, GF_UNAUTHENTICATED, "%.127s has a different key",
+               server->control->text);
+        return member->refusal.message;
+    }
+    return "";
+}
+
+/* The workers learn the other members from their own server, so that must have heard of the join.
+ * The server of a waiting member coordinates no step, so its workers can only load a result. */
+static bool may_start_workers(gf_member *member)
 {
     const struct server_view *own = own_server(member);
+    const gf_member_args *args = &member->args;
     if (!roster_has_server(&member->roster))
         return true;
     if (member->has_joined)
         return own->report.stage >= GF_STAGE_JOINED;
-    if (own->report.stage == GF_STAGE_ABSENT || member->has_seen_new_job)
+    if (own->report.stage == GF_STAGE_ABSENT || args->is_join_command_new)
         return false;
-    if (own->report.checkpoint.is_result)
+    if (is_result_offered(member))
+        return true;
+    if (member->has_seen_new_job)
+        return false;
+    if (member->roster.own.has_result)
         return has_tried_all(member, SUSPECT_MS);
-    return member->args.has_folder && has_line(member) && has_tried_all(member, MEETING_MS);
+    return args->folder != 0 && has_looked_for_members(member);
+}
+
+static bool is_run_deleted(const gf_member *member)
+{
+    const enum run_fate fate = tombstone_list_find(&member->job.tombstones, member->args.run);
+    return fate == RUN_DELETED && own_server(member)->report.run == 0;
 }
 
 static gf_member_status status_of(gf_member *member)
 {
     const struct checkpoint_head *checkpoint = &own_server(member)->report.checkpoint;
-    for (size_t i = 0; i < member->roster.n; i++)
-        member->others[i] = member->roster.others[i].info;
+    for (size_t i = 0; i < member->roster.n; i++) {
+        gf_member_info *other = &member->others[i];
+        *other = member->roster.others[i].info;
+        other->is_missed = other->was_in_last_step && find_returned(member, other->id) == NULL;
+    }
     return (gf_member_status){.stage = member->roster.own.info.stage,
                               .may_start = may_start_workers(member),
-                              .has_seen_step = member->args.has_seen_step,
-                              .lacks_members = member->lacks_members,
+                              .is_join_command_new = member->args.is_join_command_new,
+                              .run = member->args.run,
+                              .is_deleted = is_run_deleted(member),
                               .has_checkpoint = checkpoint->exists,
                               .has_result = checkpoint->is_result,
                               .checkpoint_step = checkpoint->position.step,
                               .others = member->others,
                               .n_others = member->roster.n,
-                              .detours = list_detours(member)};
+                              .detours = list_detours(member),
+                              .refusal = explain_refusal(member)};
 }
 
 /* -- The calls -- */
@@ -375,11 +467,14 @@ static bool take_member_turn(gf_member *member, gf_stage departure)
     roster_review(&member->job);
     if (!roster_has_server(&member->roster))
         return true;
+    member->roster.own.heard_depth = count_heard_depth(member);
     if (!decide_on_joining(member))
         return false;
     announce_stage(member, stage_of(member, departure));
-    if (member->has_joined)
+    if (member->has_joined) {
+        member->args.has_joined_before = true;
         note_last_step(member);
+    }
     return check_job_can_begin(member);
 }
 
@@ -394,6 +489,15 @@ gf_code gf_member_poll(gf_member *member, gf_stage departure, gf_member_status *
     if (take_member_turn(member, departure))
         *status = status_of(member);
     return report_copy(error, &member->job.failure);
+}
+
+gf_code gf_member_set_address(gf_member *member, const char *address, gf_error *error)
+{
+    if (address[0] == '\0' || strlen(address) >= GF_MEMBER_ADDRESS_MAX)
+        return report(error, GF_INVALID_ARGUMENT, "the address of a member needs 1 to %d bytes",
+                      GF_MEMBER_ADDRESS_MAX - 1);
+    snprintf(member->roster.own.info.address, GF_MEMBER_ADDRESS_MAX, "%s", address);
+    return GF_OK;
 }
 
 static bool member_init(gf_member *member, const gf_member_args *args)
@@ -422,9 +526,10 @@ static bool member_init(gf_member *member, const gf_member_args *args)
         return false;
     job->servers->roster = &member->roster;
     snprintf(member->roster.own.info.address, GF_MEMBER_ADDRESS_MAX, "%s", address);
+    member->roster.own.info.folder = args->folder;
     for (size_t i = 0; i < args->n_known; i++)
         roster_restore(job, &args->known[i]);
-    member->opened_ms = clock_now_ms();
+    member->opened_ms = member->saw_no_training_ms = clock_now_ms();
     return job->failure.code == GF_OK;
 }
 

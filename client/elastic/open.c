@@ -43,6 +43,20 @@ static bool check_arguments(struct loop_job *job, const gf_loop_args *args)
     return true;
 }
 
+/* The command knows only the steps and the result of its own job. */
+static bool check_job_name(struct loop_job *job)
+{
+    const char *name = getenv("GRADFOLD_JOB");
+    if (getenv("GRADFOLD_WORKER_NUMBER") == NULL || name == NULL || strcmp(name, job->name) == 0)
+        return true;
+    return loop_fail(
+        job, GF_INVALID_ARGUMENT,
+        "cannot begin job '%.128s': the program runs under `gradfold worker --job %.128s`, "
+        "and the two names must be equal. Change the option, or let the program take "
+        "its job's name from GRADFOLD_JOB",
+        job->name, name);
+}
+
 /* `gradfold worker` sets these variables for a Trainer. Any other program must follow them itself. */
 static void warn_if_ignored(struct loop_job *job, const char *variable, uint32_t used)
 {
@@ -117,6 +131,8 @@ static bool loop_init(gf_loop *loop, gf_client *client, const gf_loop_args *args
     if (loop->args.settings == NULL || job->name == NULL)
         return loop_fail_for_memory(job);
     if (!check_arguments(job, args))
+        return false;
+    if (!check_job_name(job))
         return false;
     warn_if_ignored(job, "GRADFOLD_MICROBATCHES", args->microbatches);
     warn_if_ignored(job, "GRADFOLD_LOCAL_STEPS", args->local_steps > 1 ? args->local_steps : 1);

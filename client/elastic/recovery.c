@@ -273,6 +273,8 @@ static bool follow_order_to_save(gf_loop *loop, Gradfold__V1__Want want,
         folder_write(loop, &view->state, loop->work.is_finish, WRITE_BEFORE_UPLOAD);
     if (loop_has_failed(loop))
         return false;
+    if (folder_has_shown_result(loop))
+        return true;
     return save_state(loop, view);
 }
 
@@ -344,6 +346,8 @@ static bool follow_orders(gf_loop *loop, Gradfold__V1__Want want, struct packed_
         if (order == ORDER(HASH) || order == ORDER(SAVE) || order == ORDER(WRITE)) {
             if (!follow_order_about_state(loop, want, order, view, &digest))
                 return false;
+            if (folder_has_shown_result(loop))
+                return true;
         } else if (order == ORDER(CONTINUE)) {
             if (!keep_waiting_for_order(loop, want, view, ++waits))
                 return false;

@@ -16,8 +16,8 @@
 
 #include "elastic/loop.h"
 
-/* Repeats the above until the step has begun, the result is saved, or loop.fetched has a checkpoint
- * that must replace the state. First recovers from the loop's failure, if it has one.
+/* Repeats the above until the step has begun, the result is saved, or the state must be replaced: by
+ * loop.fetched, or because folder_has_shown_result(). First recovers from the loop's failure, if it has one.
  * want: WANT_STEP and WANT_RESULT between steps, WANT_RESUME within one, and WANT_STATE for a new
  * worker, which begins the run if there is none */
 bool recovery_sync(gf_loop *loop, Gradfold__V1__Want want);

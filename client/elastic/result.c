@@ -123,6 +123,10 @@ bool result_finalize(gf_loop *loop, bool *is_final)
             *is_final = false;
             return user_state_take_fetched(loop);
         }
+        if (folder_has_shown_result(loop)) {
+            *is_final = false;
+            return folder_load_result(loop);
+        }
         if (newest->position.step == job->position.step) /* other workers may plan more steps */
             loop->loaded = *newest;
     }

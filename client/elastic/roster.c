@@ -26,6 +26,14 @@ static bool is_entry_of(const struct roster_entry *entry, const Gradfold__V1__Me
     return entry->info.id == member->id && strcmp(entry->info.address, member->address) == 0;
 }
 
+/* After a change of this machine's address, servers repeat its old announcement for some seconds. */
+static bool is_own_member(const struct roster *roster, uint64_t id, const char *address,
+                          uint32_t server)
+{
+    const struct roster_entry *own = &roster->own;
+    return id == own->info.id && (strcmp(address, own->info.address) == 0 || server == own->server);
+}
+
 /* To forget a member of the last step could let this machine continue from a stale state. */
 static struct roster_entry *entry_to_forget(struct roster *roster, int64_t heard_before_ms)
 {
@@ -46,7 +54,9 @@ static struct roster_entry *note_member(struct roster *roster, const Gradfold__V
     struct roster_entry *entry;
     if (member->address == NULL || member->id == 0)
         return NULL;
-    if (strlen(member->address) >= GF_MEMBER_ADDRESS_MAX || is_entry_of(&roster->own, member))
+    if (strlen(member->address) >= GF_MEMBER_ADDRESS_MAX)
+        return NULL;
+    if (is_own_member(roster, member->id, member->address, member->server))
         return NULL;
     for (entry = roster->others; entry < roster->others + roster->n; entry++)
         if (is_entry_of(entry, member))
@@ -74,6 +84,9 @@ static void describe_entry(const struct roster_entry *entry, Gradfold__V1__Membe
     SET(member, server, entry->server);
     SET(member, run, entry->run);
     SET(member, is_reached, entry->info.is_reached);
+    SET(member, has_result, entry->has_result);
+    SET(member, folder, entry->info.folder);
+    SET(member, heard_depth, entry->heard_depth);
 }
 
 void roster_restore(struct loop_job *job, const gf_member_info *info)
@@ -87,6 +100,7 @@ void roster_restore(struct loop_job *job, const gf_member_info *info)
     if (entry == NULL)
         return;
     entry->info.was_in_last_step = info->was_in_last_step;
+    entry->info.folder = info->folder;
     addresses_learn(job, &member);
 }
 
@@ -141,6 +155,11 @@ static void note_presence(struct roster *roster, const Gradfold__V1__Member *mem
     entry->witnesses |= bit;
     entry->server = member->server;
     entry->run = member->run;
+    entry->has_result = member->has_result;
+    entry->heard_depth = member->heard_depth;
+    /* A restarted command may have been given a folder that it lacked in the last step. */
+    if (member->stage >= GRADFOLD__V1__STAGE__STAGE_JOINED)
+        entry->info.folder = member->folder;
 }
 
 void roster_take_answer(struct loop_job *job, const struct server_view *server,
@@ -162,8 +181,7 @@ void roster_take_answer(struct loop_job *job, const struct server_view *server,
 static void forget_own_entry(struct roster *roster)
 {
     for (struct roster_entry *entry = roster->others; entry < roster->others + roster->n; entry++) {
-        const bool has_own_id = entry->info.id == roster->own.info.id;
-        if (has_own_id && strcmp(entry->info.address, roster->own.info.address) == 0) {
+        if (is_own_member(roster, entry->info.id, entry->info.address, entry->server)) {
             *entry = roster->others[--roster->n];
             return;
         }

@@ -15,6 +15,8 @@ struct roster_entry {
     gf_member_info info;
     uint32_t server;
     uint64_t run;
+    bool has_result;      /* the member's server has the job's result */
+    uint32_t heard_depth; /* see count_heard_depth() in member.c */
     int64_t heard_ms;   /* when the member was last present, which may be before the clock began */
     uint64_t witnesses; /* a bit for each server whose last answer has shown the member present */
     uint64_t missed_from; /* the job's steps when the member was last present */

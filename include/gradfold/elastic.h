@@ -259,10 +259,11 @@ GF_API void gf_checkpoint_free(gf_checkpoint *checkpoint); /* NULL is allowed */
 GF_API gf_code gf_checkpoint_is_result(gf_client *client, const char *job, bool *is_result,
                                        gf_error *error);
 
-/* Counts the checkpoints of a job in a checkpoint folder, also those that are not whole. directory,
- * python: as in gf_loop_args; borrowed for the call. GF_INVALID_ARGUMENT: the folder cannot be read. */
-GF_API gf_code gf_checkpoint_count_files(const char *directory, const char *job, const char *python,
-                                         size_t *count, gf_error *error);
+/* Sets *run to the random id of the training whose checkpoint is the most recent of this job in a
+ * checkpoint folder, even if that file is not whole, or to 0 if there is none. directory, python: as
+ * in gf_loop_args; borrowed for the call. GF_INVALID_ARGUMENT: the folder cannot be read. */
+GF_API gf_code gf_checkpoint_find_run(const char *directory, const char *job, const char *python,
+                                      uint64_t *run, gf_error *error);
 
 /* Begins a new elastic job with this checkpoint, at its step. The first worker decides on the
  * gradients, micro-batches and settings. Uses the timeout of the client. checkpoint: borrowed for

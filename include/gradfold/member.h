@@ -30,28 +30,38 @@ typedef struct gf_member_info {
     char address[GF_MEMBER_ADDRESS_MAX]; /* of the member's server */
     uint32_t silent_s;                   /* the time since the member was present */
     bool was_in_last_step;               /* of the steps that this machine has seen */
+    uint64_t folder;                     /* the member's gf_member_args.folder */
     gf_stage stage;
+    bool is_missed;  /* the member took part in the last step, and is not present at any address */
     bool is_reached; /* the member's server answers this machine */
 } gf_member_info;
 
 typedef struct gf_member_args {
     size_t size;     /* sizeof(gf_member_args) */
     const char *job; /* copied */
-    /* This machine's server, and then the addresses of a pasted line; copied. */
+    /* This machine's server, and then the addresses of a join command; copied. */
     const char *servers;
     const gf_options *options; /* with the root token; borrowed for the call */
     /* Where other machines reach this machine's server; copied. NULL: the machine runs no server. It
      * then only keeps the servers from stopping, and needs no root token. */
     const char *address;
 
-    /* From the last status on this disk. `known` is copied. */
-    const gf_member_info *known;
+    /* What the disk remembers of the last time that the machine was a member. */
+    bool has_joined_before;
+    const gf_member_info *known; /* gf_member_status.others; copied */
     size_t n_known;
-    bool has_seen_step;
+    /* gf_member_status.run, or the run of any other state that the workers may load. It counts if
+     * the server has no run, as after the loss of the server's directory. */
+    uint64_t run;
+    /* The machine last joined with other addresses or another secret, or has never joined. So a
+     * state on its disk may belong to an earlier job of the same name. */
+    bool is_join_command_new;
 
     bool has_given_secret; /* so other members may exist although the disk is empty */
-    bool has_folder;       /* the workers have a checkpoint folder */
-    bool continues_alone;  /* the user says that this machine has the newest state */
+    /* A hash of the name of the workers' checkpoint folder. Equal numbers mean a shared folder.
+     * 0: there is none. */
+    uint64_t folder;
+    bool continues_alone; /* the user says that no other member has a newer state */
 } gf_member_args;
 
 /* The pointers are valid until the next call on the member. */
@@ -59,17 +69,19 @@ typedef struct gf_member_status {
     gf_stage stage;
     /* Workers may start. With GF_STAGE_WAITING, they can only load the result of a finished job. */
     bool may_start;
-    bool has_seen_step; /* the job has made a step while this machine was a member */
-    /* The machine has joined members that have come back, too, while one of its last step was away. */
-    bool lacks_members;
-    bool has_checkpoint; /* on this machine's disk */
-    bool has_result;     /* that checkpoint is the job's result */
+    bool is_join_command_new; /* becomes false when no state of an earlier job can be on the disk */
+    uint64_t run;             /* the last run that the machine's server has had; 0: none */
+    bool is_deleted;          /* the server has deleted that run */
+    bool has_checkpoint;      /* on this machine's disk */
+    bool has_result;          /* that checkpoint is the job's result */
     uint64_t checkpoint_step;
     const gf_member_info *others;
     size_t n_others;
     /* The addresses of `servers` at which a member answers that announces a different address, with
      * commas between them. Workers need them, too, as they may be the only way to that member. */
     const char *detours;
+    /* Why a server refuses this machine, such as "HOST:PORT has a different key". "": none does. */
+    const char *refusal;
 } gf_member_status;
 
 typedef struct gf_member gf_member;
@@ -79,12 +91,13 @@ GF_API gf_code gf_member_open(const gf_member_args *args, gf_member **member, gf
 
 /* Exchanges news with the servers for a fraction of a second. Call it again at once.
  * departure: GF_STAGE_LEAVING, GF_STAGE_LEFT, or GF_STAGE_ABSENT while the machine stays.
- * GF_CONFLICT: the members have a different training than this machine. GF_UNAUTHENTICATED: a server
- * of the line has a different key. GF_NOT_FOUND: `continues_alone` is set, but there is no checkpoint.
- * GF_UNAVAILABLE: the first machine has ended before the job began. After an error, only
- * gf_member_close() is allowed. */
+ * GF_CONFLICT: the members have a different training than this machine. GF_UNAVAILABLE: the first
+ * machine has ended before the job began. After an error, only gf_member_close() is allowed. */
 GF_API gf_code gf_member_poll(gf_member *member, gf_stage departure, gf_member_status *status,
                               gf_error *error);
+
+/* Replaces gf_member_args.address, as after DHCP has changed it. address: not empty; copied. */
+GF_API gf_code gf_member_set_address(gf_member *member, const char *address, gf_error *error);
 
 GF_API void gf_member_close(gf_member *member); /* NULL is allowed */
 

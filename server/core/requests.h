@@ -232,6 +232,9 @@ struct job_member {
     uint64_t run;
     uint32_t silent_s;
     bool is_reached;
+    bool has_result;
+    uint64_t folder;
+    uint32_t heard_depth;
 };
 
 /* The message ServerPath of proto/gradfold.proto explains the fields. */

@@ -366,7 +366,10 @@ static enum code decode_member(const Gradfold__V1__Member *from, struct job_memb
                               .server = from->server,
                               .run = from->run,
                               .silent_s = from->silent_s,
-                              .is_reached = from->is_reached};
+                              .is_reached = from->is_reached,
+                              .has_result = from->has_result,
+                              .folder = from->folder,
+                              .heard_depth = from->heard_depth};
     memcpy(to->address, address, strlen(address));
     utf8_clean(to->address);
     return CODE_OK;

@@ -407,6 +407,9 @@ static Gradfold__V1__Member *encode_member(struct arena *arena, const struct job
     SET(to, run, from->run);
     SET(to, silent_s, from->silent_s);
     SET(to, is_reached, from->is_reached);
+    SET(to, has_result, from->has_result);
+    SET(to, folder, from->folder);
+    SET(to, heard_depth, from->heard_depth);
     if (from->stage != STAGE_NONE)
         SET(to, stage, (Gradfold__V1__Stage)from->stage);
     return to;

@@ -107,7 +107,7 @@ static bool has_machine_that_stays(const struct core *core, uint64_t now_ms)
 {
     list_each (link, &core->members.announcements) {
         const struct announcement *announcement = announcement_at(link);
-        if (is_of_other_machine(announcement, now_ms) && announcement->member.stage >= STAGE_JOINED)
+        if (is_of_other_machine(announcement, now_ms) && announcement->member.stage > STAGE_LEAVING)
             return true;
     }
     return false;

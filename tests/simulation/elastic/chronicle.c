@@ -887,6 +887,8 @@ static void *chronicle_main(void *data)
     (void)data;
     if (world.seed % 6 == 0)
         machines_play();
+    else if (world.seed % 12 == 4)
+        machines_play_returns();
     else
         play_with_fixed_servers();
     tell("all checks have passed");

@@ -8,7 +8,10 @@
  * 3. All machines must end with the result, and soon after it.
  * 4. A machine that was away at the end comes back. It must not train.
  *
- * Beside the promises of promises.c, the job has only one run, and a SIGTERM costs no worker a mean. */
+ * Other histories have one of the plots in which machines return with a stale disk.
+ *
+ * Beside the promises of promises.c, the job has only one run, and a SIGTERM costs no worker a mean.
+ * Each command that ends with status 0 has the one result of the job that it was asked to join. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -25,23 +28,41 @@
 
 enum {
     ADDRESS_BYTES = 20,
+    LINE_BYTES = (HOSTS_MAX + 1) * ADDRESS_BYTES,
     NOBODY = HOSTS_MAX
 };
+
+/* members.json */
+struct record_of_machine {
+    gf_member_info known[ADDRESSES_MAX];
+    size_t n_known;
+    bool has_joined;
+    uint64_t run;
+    char line[LINE_BYTES];
+    const struct secret *secret;
+};
+
+/* Each job has its own secret. The simulated servers have no keys, and accept all machines. */
+static struct secret {
+    uint64_t run;         /* of the job; 0: no command has had its result */
+    uint64_t result_hash; /* that the first of those commands has published */
+} secret_of_job, secret_of_earlier_job;
 
 static struct machine {
     unsigned number;
     unsigned port;
     char address[ADDRESS_BYTES];
-    char line[(HOSTS_MAX + 1) * ADDRESS_BYTES]; /* the pasted addresses, each after a comma */
-    struct process *command;                    /* NULL: none has run */
+    char line[LINE_BYTES]; /* the addresses of the join command, each after a comma */
+    struct secret *secret;
+    struct process *command; /* NULL: none has run */
     bool has_started_worker;
     bool is_leaving;
-    uint64_t loads_until; /* the script needs so long to load its model */
-
-    /* members.json */
-    gf_member_info known[ADDRESSES_MAX];
-    size_t n_known;
-    bool has_seen_step;
+    bool is_refused;
+    uint64_t loading_time;    /* from the start of the script to that of its loop */
+    uint64_t evaluation_time; /* from the end of the loop to that of the script */
+    uint64_t loop_starts;     /* 0: the command has not started the script */
+    uint64_t script_ends;     /* 0: the loop has not ended */
+    struct record_of_machine record;
 } machines[HOSTS_MAX];
 
 static unsigned n_ports, behind_nat, with_slow_link;
@@ -92,19 +113,29 @@ static uint64_t furthest_step(void)
 
 /* -- The command -- */
 
+static bool has_recorded_join_command(const struct machine *machine)
+{
+    const struct record_of_machine *record = &machine->record;
+    return record->secret == machine->secret && strcmp(record->line, machine->line) == 0;
+}
+
 static gf_member *open_member(const struct machine *machine)
 {
     char servers[sizeof machine->address + sizeof machine->line];
+    const bool has_line = machine->line[0] != '\0';
     const gf_options options = {.size = sizeof options, .insecure = true};
     const gf_member_args args = {.size = sizeof args,
                                  .job = JOB,
                                  .servers = servers,
                                  .options = &options,
                                  .address = machine->address,
-                                 .known = machine->known,
-                                 .n_known = machine->n_known,
-                                 .has_seen_step = machine->has_seen_step,
-                                 .has_given_secret = machine->line[0] != '\0'};
+                                 .has_joined_before = machine->record.has_joined,
+                                 .known = machine->record.known,
+                                 .n_known = machine->record.n_known,
+                                 .run = machine->record.run,
+                                 .is_join_command_new =
+                                     has_line && !has_recorded_join_command(machine),
+                                 .has_given_secret = has_line};
     gf_member *member;
     gf_error error;
     snprintf(servers, sizeof servers, "%s%s", machine->address, machine->line);
@@ -113,9 +144,59 @@ static gf_member *open_member(const struct machine *machine)
     return member;
 }
 
+static void update_record(struct machine *machine, const gf_member_status *status)
+{
+    struct record_of_machine *record = &machine->record;
+    if (status->is_join_command_new)
+        return;
+    record->has_joined &= has_recorded_join_command(machine);
+    record->secret = machine->secret;
+    memcpy(record->line, machine->line, sizeof record->line);
+    if (status->stage == GF_STAGE_WAITING)
+        return;
+    record->has_joined = true;
+    record->run = status->run;
+    record->n_known = status->n_others;
+    memcpy(record->known, status->others, status->n_others * sizeof *status->others);
+}
+
+/* With unequal arithmetic, a job that is finished twice has two results. */
+static void publish_result(struct machine *machine)
+{
+    struct secret *asked = machine->secret;
+    const struct trainer *worker = worker_of(machine);
+    const uint64_t hash = model_state_hash(worker->state);
+    tell("machine %u publishes its model", machine->number);
+    if (asked == &secret_of_job && worker->run == world.earlier_run)
+        broken("stale model: machine %u publishes the model of an earlier job", machine->number);
+    if (asked->run != 0 && (worker->run != asked->run || hash != asked->result_hash))
+        broken("stale model: machine %u publishes a second model", machine->number);
+    *asked = (struct secret){worker->run, hash};
+}
+
+static void run_script(struct machine *machine, bool may_start)
+{
+    if (may_start && machine->loop_starts == 0)
+        machine->loop_starts = virtual_now() + machine->loading_time;
+    const bool is_loaded = machine->loop_starts != 0 && virtual_now() >= machine->loop_starts;
+    if (is_loaded && !machine->has_started_worker && !machine->is_leaving) {
+        trainer_start(machine->number);
+        machine->has_started_worker = true;
+    }
+    if (!machine->has_started_worker || runs_worker(machine) || machine->script_ends != 0)
+        return;
+    machine->script_ends = virtual_now();
+    if (has_result(machine)) {
+        publish_result(machine);
+        machine->script_ends += machine->evaluation_time;
+    }
+}
+
 static gf_stage departure_of(const struct machine *machine)
 {
-    if (machine->has_started_worker ? !runs_worker(machine) : machine->is_leaving)
+    const bool has_script_ended =
+        machine->script_ends != 0 && virtual_now() >= machine->script_ends;
+    if (machine->has_started_worker ? has_script_ended : machine->is_leaving)
         return GF_STAGE_LEFT;
     return machine->is_leaving ? GF_STAGE_LEAVING : GF_STAGE_ABSENT;
 }
@@ -130,23 +211,19 @@ static void *command_main(void *data)
         const gf_stage departure = departure_of(machine);
         gf_member_status status;
         gf_error error;
-        if (gf_member_poll(member, departure, &status, &error) != GF_OK)
+        const gf_code code = gf_member_poll(member, departure, &status, &error);
+        machine->is_refused = code == GF_CONFLICT && machine->record.secret != machine->secret;
+        if (machine->is_refused)
+            break;
+        if (code != GF_OK)
             broken("machine %u is refused: %s", machine->number, error.message);
         if (status.stage != stage)
             tell("machine %u has stage %d", machine->number, (int)status.stage);
         stage = status.stage;
         if (stage == GF_STAGE_WAITING && departure == GF_STAGE_LEFT)
             break;
-        if (stage != GF_STAGE_WAITING) {
-            memcpy(machine->known, status.others, status.n_others * sizeof *status.others);
-            machine->n_known = status.n_others;
-            machine->has_seen_step = status.has_seen_step;
-        }
-        const bool may_start = status.may_start && virtual_now() >= machine->loads_until;
-        if (may_start && !machine->has_started_worker && !machine->is_leaving) {
-            trainer_start(machine->number);
-            machine->has_started_worker = true;
-        }
+        update_record(machine, &status);
+        run_script(machine, status.may_start);
         if (members_own(core).id == 0 || members_need_server(core, virtual_now() / MS))
             needed = virtual_now();
     }
@@ -164,6 +241,7 @@ static void start_command(struct machine *machine)
     if (host_of(machine)->rig == NULL)
         host_start(host_of(machine));
     machine->has_started_worker = machine->is_leaving = false;
+    machine->loop_starts = machine->script_ends = 0;
     machine->command = process_new(machine->number);
     task_start(machine->command, command_main, machine);
 }
@@ -235,6 +313,12 @@ static void kill_machine(struct machine *machine, bool is_noticed)
         host_kill(host_of(machine));
 }
 
+static void erase_disk(struct machine *machine)
+{
+    host_replace_disk(host_of(machine), NULL);
+    machine->record = (struct record_of_machine){.has_joined = false};
+}
+
 static void send_sigterm(struct machine *machine)
 {
     tell("machine %u gets SIGTERM", machine->number);
@@ -283,9 +367,7 @@ static void replace_machine(struct machine *machine)
     give_new_address(machine);
     stay_away();
     cut_off(machine, -1);
-    host_replace_disk(host_of(machine), NULL);
-    machine->n_known = 0;
-    machine->has_seen_step = false;
+    erase_disk(machine);
     paste_line(machine);
     start_command(machine);
 }
@@ -332,10 +414,27 @@ static void isolate_machine(struct machine *machine)
     cut_off(machine, -1);
 }
 
+/* After a restart of all, such a machine would rightly wait for a member that was replaced. */
+static bool counts_lost_machine_in_last_step(const struct machine *machine)
+{
+    for (size_t i = 0; i < machine->record.n_known; i++) {
+        const gf_member_info *known = &machine->record.known[i];
+        bool exists = false;
+        machine_each (other)
+            exists |= strcmp(other->address, known->address) == 0;
+        if (known->was_in_last_step && !exists)
+            return true;
+    }
+    return false;
+}
+
 /* The machines come back in any order, and must find each other. */
 static void preempt_all(struct machine *first)
 {
     const uint64_t step = furthest_step();
+    machine_each (machine)
+        if (counts_lost_machine_in_last_step(machine) || !runs_worker(machine))
+            return;
     machine_each (machine) {
         send_sigterm(machine);
         task_sleep(any_below(2) * any_below(300 * MS));
@@ -389,6 +488,7 @@ static void plan_machines(void)
             host_kill(&world.hosts[i]);
         host_replace_disk(&world.hosts[i], NULL);
         give_new_address(&machines[i]);
+        machines[i].secret = &secret_of_job;
         world.microbatch_time[i] = SECOND + (has_stragglers ? any_below(SECOND) : 0);
         world.bytes_per_second[i] = i == with_slow_link ? 40000 : 2000000;
         world.hosts[i].bytes_per_second = world.bytes_per_second[i];
@@ -409,11 +509,13 @@ static void begin_job(void)
         struct machine *machine = &machines[(first_started + i) % world.n_hosts];
         if (machine != machines)
             snprintf(machine->line, sizeof machine->line, ",%s", machines[0].address);
-        machine->loads_until = virtual_now() + any_below(2) * any_below(10 * SECOND);
+        machine->loading_time = any_below(2) * any_below(10 * SECOND);
         start_command(machine);
         task_sleep(any_below(3 * SECOND));
     }
     await_step_of_all(2);
+    machine_each (machine)
+        machine->loading_time = 0;
     world.kept_run = host_run(leading_host());
 }
 
@@ -479,4 +581,174 @@ void machines_play(void)
     kill_machine(stale, false);
     check_end();
     check_stale_machine_waits(stale);
+}
+
+/* -- Plots in which machines return with a stale disk -- */
+
+#define TRAINING_TIME (300 * SECOND) /* is enough for one machine to do all steps */
+
+static void plan_returns(void)
+{
+    plan_machines();
+    if (behind_nat != NOBODY) /* the plots close ports themselves */
+        machine_each (machine)
+            if (machine->number != behind_nat)
+                cut_paths(machine->number, behind_nat, -1);
+    behind_nat = with_slow_link = NOBODY;
+    world.has_unequal_arithmetic = true;
+    world.checkpoint_every = 0;
+    world.calls_finish = any_below(2) == 0;
+    world.microbatches = 2;
+    world.elements = 17000;
+    machine_each (machine) {
+        world.bytes_per_second[machine->number] = host_of(machine)->bytes_per_second = 2000000;
+        machine->loading_time = SECOND + any_below(2) * any_below(4 * SECOND);
+    }
+}
+
+static void close_port(const struct machine *closed, int change)
+{
+    tell("machine %u %s its port", closed->number, change > 0 ? "closes" : "opens");
+    machine_each (other)
+        if (other != closed)
+            cut_paths(other->number, closed->number, change);
+}
+
+static void join_through(struct machine *machine, const struct machine *member)
+{
+    snprintf(machine->line, sizeof machine->line, ",%s", member->address);
+    machine->secret = member->secret;
+    start_command(machine);
+}
+
+static void await_state_on(const struct machine *machine)
+{
+    const uint64_t end = virtual_now() + PATIENCE;
+    for (; worker_of(machine) == NULL || worker_of(machine)->run == 0; task_sleep(20 * MS))
+        if (virtual_now() > end)
+            broken("no progress: machine %u gets no state", machine->number);
+}
+
+static void await_result_on(const struct machine *machine)
+{
+    const uint64_t end = virtual_now() + PATIENCE;
+    for (; !has_result(machine) || machine->script_ends == 0; task_sleep(100 * MS))
+        if (virtual_now() > end)
+            broken("no progress: machine %u gets no result", machine->number);
+}
+
+static void lose_power(struct machine *machine)
+{
+    if (runs_command(machine))
+        kill_machine(machine, any_below(2) == 0);
+}
+
+/* Each machine joins the one before it, and may lose power as soon as the next has the state. So a
+ * machine's last step need not include the machine that continues. Returns the last machine. */
+static struct machine *pass_job_along(void)
+{
+    struct machine *last = &machines[world.n_hosts - 1];
+    if (any_below(2) == 0) /* the next machine comes within step 0 */
+        world.microbatch_time[0] = 10 * SECOND;
+    if (any_below(3) == 0)
+        close_port(last, 1);
+    start_command(machines);
+    await_state_on(machines);
+    for (struct machine *next = machines + 1; next <= last; next++) {
+        join_through(next, next - 1);
+        await_state_on(next);
+        task_sleep(any_below(2) * any_below(3 * SECOND));
+        if (next == last || any_below(4) != 0)
+            for (struct machine *earlier = machines; earlier < next; earlier++)
+                lose_power(earlier);
+        world.microbatch_time[0] = SECOND;
+        task_sleep(any_below(3) * 7 * SECOND); /* two steps remove a member from the last step */
+    }
+    return last;
+}
+
+static void restart_in_any_order(const struct machine *except)
+{
+    const unsigned first = (unsigned)any_below(world.n_hosts);
+    for (unsigned i = 0; i < world.n_hosts; i++) {
+        struct machine *machine = &machines[(first + i) % world.n_hosts];
+        if (machine != except)
+            start_command(machine);
+        task_sleep(any_below(2) * any_below(8 * SECOND));
+    }
+}
+
+/* The last machine finishes the job. The others return while it evaluates its model, or after it has
+ * ended. It may vanish at any moment, and run its command again. */
+static void play_return_after_end(void)
+{
+    struct machine *last = pass_job_along();
+    last->evaluation_time = any_below(2) * any_below(30 * SECOND);
+    await_result_on(last);
+    if (any_below(2) == 0)
+        await_end_of(last, PATIENCE);
+    restart_in_any_order(last);
+    if (any_below(2) == 0)
+        lose_power(last);
+    if (!runs_command(last) && any_below(2) == 0)
+        start_command(last);
+    task_sleep(TRAINING_TIME);
+}
+
+/* All machines lose power before the end. When all have returned, they must finish the job. */
+static void play_return_of_all(void)
+{
+    struct machine *last = pass_job_along();
+    if (has_result(last))
+        return;
+    lose_power(last);
+    restart_in_any_order(NULL);
+    machine_each (machine)
+        await_result_on(machine);
+}
+
+/* Some disks have an earlier job of the same name, which may be finished. The first machine of the
+ * new job may have a closed port. The old disks must be refused as soon as it answers. */
+static void play_earlier_job(void)
+{
+    struct machine *first = machines, *old_first = machines + 1;
+    const int is_closed = any_below(4) != 0;
+    old_first->secret = &secret_of_earlier_job;
+    start_command(old_first);
+    await_state_on(old_first);
+    for (struct machine *old = old_first + 1; old < machines + world.n_hosts; old++) {
+        join_through(old, old_first);
+        await_state_on(old);
+    }
+    world.earlier_run = worker_of(old_first)->run;
+    task_sleep(any_below(2) == 0 ? TRAINING_TIME : any_below(10 * SECOND));
+    machine_each (machine)
+        lose_power(machine);
+
+    close_port(first, is_closed);
+    first->loading_time += any_below(2) * 20 * SECOND;
+    first->evaluation_time = 2 * TRAINING_TIME;
+    start_command(first);
+    for (struct machine *old = old_first; old < machines + world.n_hosts; old++)
+        join_through(old, first);
+    task_sleep(TRAINING_TIME);
+    close_port(first, -is_closed);
+    for (struct machine *old = old_first; old < machines + world.n_hosts; old++) {
+        await_end_of(old, 60 * SECOND);
+        if (!old->is_refused)
+            broken("stale model: machine %u is not refused", old->number);
+    }
+    for (struct machine *old = old_first; old < machines + world.n_hosts; old++) {
+        erase_disk(old);
+        start_command(old);
+        await_result_on(old);
+    }
+}
+
+void machines_play_returns(void)
+{
+    static void (*const plots[])(void) = {play_return_after_end, play_return_after_end,
+                                          play_return_of_all, play_earlier_job};
+    plan_returns();
+    plots[any_below(sizeof plots / sizeof *plots)]();
 }

@@ -89,7 +89,7 @@ static void check_new_run(const struct trainer *trainer)
 {
     for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++)
         if (host->held_run != 0 && host->held_since < trainer->started &&
-            !has_tombstone(host->held_run))
+            !has_tombstone(host->held_run) && host->held_run != world.earlier_run)
             broken("second run: worker %u begins anew, but server %u has run %d",
                    trainer->process->number, host->number, number_of(host->held_run));
 }

@@ -201,8 +201,9 @@ uint64_t model_state_hash(struct model_state *state);
 /* The address of the machine's own server. */
 const char *machine_address(unsigned machine);
 
-/* Plays all phases of a history. */
+/* Each plays all phases of a history. */
 void machines_play(void);
+void machines_play_returns(void);
 
 /* -- promises.c -- */
 
@@ -262,6 +263,7 @@ struct world {
     struct path paths[USER + 1][HOSTS_MAX];
     struct list cables;
     uint64_t kept_run;     /* must never be superseded; 0: any may */
+    uint64_t earlier_run;  /* of an earlier job with the same name; 0: there is none */
     unsigned n_deletions;  /* that the user has begun */
     unsigned n_placements; /* that servers have opened as the coordinator */
     unsigned n_lost_means; /* for which a worker has got zeros */

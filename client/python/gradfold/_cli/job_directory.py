@@ -1,11 +1,15 @@
 """The directory in which `gradfold worker` keeps a job on this machine.
 
+    secret             see job_secret.py
+    members.json       see record.py
     state/, server.*   the server's state, lock, ports and log: see worker_server.py
-    secret, identity/  see job_secret.py
-    members.json       see member.py
+    identity/          the server's key, which follows from the secret
 
-While the server runs, a link in ~/.local/state/gradfold/running leads to the directory. By that
-link, gradfoldctl finds the server and its root token.
+The server needs a local disk. If the home is remote, the server's files are in $TMPDIR, and the
+link `server` leads there. The first two files stay in the home, because a reboot erases $TMPDIR.
+
+A link in ~/.local/state/gradfold/running leads to the directory. By that link, gradfoldctl finds
+the job, its server and its root token.
 """
 
 import contextlib
@@ -15,14 +19,29 @@ import secrets
 import socket
 import stat
 import tempfile
+from dataclasses import dataclass
 from pathlib import Path
 
 from gradfold._cli.errors import CommandError
 
 IDENTITY = "identity"
 PORT_FILE = "server.ports"
+_SERVER_LINK = "server"
 # The types of file systems that gradfoldd refuses: NFS, three of SMB, 9P, and FUSE
 _REMOTE_TYPES = (0x6969, 0x517B, 0xFF534D42, 0xFE534D42, 0x01021997, 0x65735546)
+
+
+@dataclass(frozen=True)
+class JobDirectory:
+    """Where a job's files are on this machine.
+
+    Attributes:
+        path: Has the secret and the list of members.
+        server_path: Has the server's files. Equals `path` unless the home is remote.
+    """
+
+    path: Path
+    server_path: Path
 
 
 def state_home() -> Path:
@@ -41,7 +60,7 @@ def is_remote(path: Path) -> bool:
     return status[0] in _REMOTE_TYPES
 
 
-def local_stand_in(remote: Path) -> Path:
+def _local_stand_in(remote: Path) -> Path:
     """Returns a private directory on this machine, which is the same until `remote` is deleted."""
     remote.mkdir(0o700, parents=True, exist_ok=True)
     ids = remote / "server-id"
@@ -59,6 +78,21 @@ def local_stand_in(remote: Path) -> Path:
             if status.st_uid == os.getuid() and stat.filemode(status.st_mode) == "drwx------":
                 return own / name
     raise CommandError("cannot find a local directory for the server. Name one with --state-dir")
+
+
+def for_remote_home(remote: Path) -> JobDirectory:
+    """Returns this machine's directories for a job whose default directory is not on a local disk.
+
+    `remote` becomes part of the checkpoint folder, and other machines may share it. So the secret
+    is beside it, under a name that changes when the user deletes `remote`.
+    """
+    server_path = _local_stand_in(remote)
+    path = state_home() / "gradfold" / "members" / f"{socket.gethostname()}@{server_path.name}"
+    path.mkdir(0o700, parents=True, exist_ok=True)
+    with contextlib.suppress(OSError):  # a mounted bucket has no links; only gradfoldctl needs one
+        (path / _SERVER_LINK).unlink(missing_ok=True)
+        (path / _SERVER_LINK).symlink_to(server_path)
+    return JobDirectory(path.absolute(), server_path)
 
 
 def write_file(path: Path, text: str) -> None:
@@ -87,7 +121,8 @@ def add_link(directory: Path, job: str, admin_port: int) -> None:
     with contextlib.suppress(OSError):
         links.mkdir(0o700, parents=True, exist_ok=True)
         for link in _links_of_this_machine(job):
-            if link.readlink() == directory or not (link / PORT_FILE).exists():
+            port_files = link / PORT_FILE, link / _SERVER_LINK / PORT_FILE
+            if link.readlink() == directory or not any(file.exists() for file in port_files):
                 link.unlink()
         (links / f"{socket.gethostname()}@{job}@{admin_port}").symlink_to(directory)
 

@@ -1,19 +1,23 @@
 """The secret of a job, from which the key of its servers and all its tokens follow.
 
-The first machine derives the secret from the user's key and the job's name. So the same command
-meets the other machines again after the job's directory was lost. The secret tells nothing about
-the user's key, and so serves only this job.
+The first machine generates the secret at random, and each member keeps it with the job. So a later
+job of the same name has a different secret, and an old join command cannot reach it.
 
 The secret reaches other programs only through their standard input. Workers get a token.
 """
 
+import contextlib
 import hmac
 import os
+import secrets
 import subprocess
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 from gradfold._cli import job_directory
 from gradfold._cli.errors import CommandError, ExitStatus
+from gradfold._cli.record import Record
 from gradfold._util import env, programs
 
 _CHARACTERS_MIN = 32
@@ -44,25 +48,43 @@ def store(directory: Path, secret: str) -> None:
         job_directory.write_file(directory / _FILE, f"{secret}\n")
 
 
-def derive(job: str) -> str:
-    """Returns the same secret for each call of this user with this job. Raises CommandError."""
-    identity = _users_identity()
-    _run_token_command("make this user's key", "init", str(identity))
-    key = (identity / "identity.pem").read_bytes()
-    return hmac.new(key, f"the secret of job {job}".encode(), "sha256").hexdigest()
+def forget_job(directory: Path) -> None:
+    """Removes the secret and the members, so that the next first command begins without them."""
+    (directory / _FILE).unlink(missing_ok=True)
+    Record.remove(directory)
 
 
-def _users_identity() -> Path:
-    """Returns the directory that gradfoldd would use."""
-    named = os.environ.get("GRADFOLDD_IDENTITY") or os.environ.get("STATE_DIRECTORY", "")
-    if named:
-        return Path(named.partition(":")[0])
-    return job_directory.state_home() / "gradfold"
+def stored_or_new(directory: Path) -> str:
+    """Returns the secret for a first command that was given none."""
+    record = Record.load(directory)
+    # The secret is that of another machine's job, and this command will begin a different one.
+    if record.join_command and not record.run:
+        forget_job(directory)
+    secret = stored(directory) or secrets.token_hex(32)
+    store(directory, secret)
+    return secret
 
 
-def make_identity(identity: Path, secret: str) -> None:
-    """Writes the key and the root token that follow from the secret. Raises CommandError."""
-    _run_token_command("make the job's key", "init", str(identity), "--from-secret", secret=secret)
+def hash_with(secret: str, text: str) -> str:
+    """Returns a hash of both that tells nothing about the secret."""
+    return hmac.new(secret.encode(), text.encode(), "sha256").hexdigest()
+
+
+def make_identity(identity: Path, secret: str, job: str) -> None:
+    """Writes the key and the root token that follow from the secret and the job's name.
+
+    With the name in the key, the machines of two jobs that were given one secret and one port do
+    not take each other for members. Raises CommandError.
+    """
+    seed = hash_with(secret, f"the key of job {job}")
+    _run_token_command("make the job's key", "init", str(identity), "--from-secret", secret=seed)
+
+
+@contextlib.contextmanager
+def temporary_identity(secret: str, job: str) -> Iterator[Path]:
+    with tempfile.TemporaryDirectory() as directory:
+        make_identity(Path(directory), secret, job)
+        yield Path(directory)
 
 
 def root_token(identity: Path) -> str:
@@ -84,6 +106,6 @@ def _run_token_command(purpose: str, *words: str, secret: str = "") -> str:
         errors="replace",
     )
     if result.returncode:
-        reason = " ".join(result.stderr.split()).replace("--identity", "GRADFOLDD_IDENTITY")
+        reason = " ".join(result.stderr.split())
         raise CommandError(f"cannot {purpose}: {reason}")
     return result.stdout.strip()

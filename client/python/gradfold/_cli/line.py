@@ -11,10 +11,15 @@ from pathlib import Path
 from gradfold._cli import job_directory, job_secret
 from gradfold._cli.arguments import Parser, add_job_option
 from gradfold._cli.errors import CommandError, ExitStatus
-from gradfold._cli.member import Record
+from gradfold._cli.record import Record
 from gradfold._util import addresses, env
 
 logger = logging.getLogger(__name__)
+
+_NO_ADDRESS = (
+    "this machine has no network address at which its server listens. Check the network, or start "
+    "the job with a different --listen, such as [::]:7433 for IPv6, or with --public-address"
+)
 
 
 def listen_for_others(listen: str, listen_address: str) -> str:
@@ -37,6 +42,8 @@ def for_member(job: str, record: Record, secret: str) -> str:
 
 
 def _line(job: str, record: Record, credential: str, options: list[str]) -> str:
+    if not record.present_addresses():
+        raise CommandError(f"cannot print a join command: {_NO_ADDRESS}")
     servers = shlex.quote(",".join(record.present_addresses()))
     command = shlex.join(["gradfold", "worker", "--job", job, *options, *record.words])
     return f"{env.SERVER}={servers} {credential} {command}"
@@ -44,6 +51,9 @@ def _line(job: str, record: Record, credential: str, options: list[str]) -> str:
 
 def announce(job: str, record: Record, secret: str) -> None:
     """Others may read a log, such as Slurm's output file. So only a terminal gets the secret."""
+    if not record.has_address:
+        logger.warning("other machines cannot connect to this one: %s", _NO_ADDRESS)
+        return
     if not sys.stderr.isatty():
         logger.info("to add a machine, run `gradfold line --job %s` here, and paste its line", job)
         return
@@ -68,8 +78,8 @@ def _parser(name: str, description: str) -> Parser:
     return parser
 
 
-def _find_job(parser: Parser, args: argparse.Namespace) -> tuple[Path, Record, str]:
-    """Returns the job's directory, its record and its secret."""
+def _find_job(parser: Parser, args: argparse.Namespace) -> tuple[Record, str]:
+    """Returns the job's record and its secret."""
     if not args.job:
         parser.error(f"--job is missing: {parser.prog} --job NAME")
     directory = args.state_dir or job_directory.find(args.job)
@@ -80,7 +90,7 @@ def _find_job(parser: Parser, args: argparse.Namespace) -> tuple[Path, Record, s
             f"cannot find a member of job '{args.job}' in '{directory}'. Run this command on a "
             "machine on which `gradfold worker --listen` has joined the job"
         )
-    return directory, record, secret
+    return record, secret
 
 
 def print_line(argv: Sequence[str]) -> int:
@@ -95,7 +105,7 @@ def print_line(argv: Sequence[str]) -> int:
         help="print the line although the output is no terminal, as for a pipe to ssh",
     )
     args = parser.parse_args(argv)
-    _, record, secret = _find_job(parser, args)
+    record, secret = _find_job(parser, args)
     if not sys.stdout.isatty() and not args.show_secret:
         raise CommandError(
             "cannot print the line: it has the job's secret, and the output is no terminal. If "
@@ -123,8 +133,8 @@ def print_token(argv: Sequence[str]) -> int:
     )
     parser.add_argument("-q", "--quiet", action="store_true", help="print only the token")
     args = parser.parse_args(argv)
-    directory, record, _ = _find_job(parser, args)
-    identity = directory / job_directory.IDENTITY
-    token = job_secret.new_token(identity, args.job, f"--for={args.time}")
+    record, secret = _find_job(parser, args)
+    with job_secret.temporary_identity(secret, args.job) as identity:
+        token = job_secret.new_token(identity, args.job, f"--for={args.time}")
     print(token if args.quiet else _line(args.job, record, f"{env.TOKEN}={shlex.quote(token)}", []))
     return 0

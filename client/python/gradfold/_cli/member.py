@@ -5,100 +5,24 @@ for the next start and for `gradfold line`, and tells the user who comes and goe
 """
 
 import dataclasses
-import ipaddress
-import json
 import logging
-import socket
 import threading
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable
 from pathlib import Path
 
 from gradfold import errors
-from gradfold._cli import job_directory
+from gradfold._cli import own_address
 from gradfold._cli.errors import CommandError
+from gradfold._cli.record import SHOWN_ADDRESSES, OtherMember, Record, unique
 from gradfold._client.client import Client
 from gradfold._client.ffi import CData, Struct, ffi, lib, to_str
-from gradfold._util import addresses
 
 logger = logging.getLogger(__name__)
 
-_FILE = "members.json"
 _SILENT_WAIT_SECONDS = 2.0  # most members meet sooner, and need no message
+_ADDRESS_CHECK_SECONDS = 1.0
 _ASK_SECONDS = 5.0
-_SHOWN_ADDRESSES = 8
-
-
-@dataclass(frozen=True)
-class OtherMember:
-    id: int
-    address: str
-    was_in_last_step: bool
-    is_reached: bool
-    heard: float = field(compare=False)  # in seconds since 1970
-
-
-@dataclass
-class Record:
-    """The content of members.json.
-
-    Attributes:
-        address: Where other machines reach this machine's server; "": it has never listened.
-        listen: The value of --listen for further machines.
-        words: The options and the command that all machines need.
-    """
-
-    address: str = ""
-    listen: str = ""
-    words: list[str] = field(default_factory=list)
-    has_seen_step: bool = False
-    others: list[OtherMember] = field(default_factory=list)
-
-    @classmethod
-    def load(cls, directory: Path) -> "Record":
-        """Raises CommandError if the file is damaged, because it may hide a newer state."""
-        path = directory / _FILE
-        try:
-            content = json.loads(path.read_text("utf-8"))
-            others = [OtherMember(**other) for other in content.pop("others")]
-            return cls(**content, others=others)
-        except FileNotFoundError:
-            return cls()
-        except (ValueError, TypeError, KeyError, AttributeError) as error:
-            raise CommandError(
-                f"cannot read '{path}': it is damaged. Remove it if no other machine has a newer "
-                "state of the job"
-            ) from error
-
-    def save(self, directory: Path) -> None:
-        job_directory.write_file(directory / _FILE, json.dumps(dataclasses.asdict(self), indent=1))
-
-    def members_of_last_step(self) -> list[str]:
-        return _unique([other.address for other in self.others if other.was_in_last_step])
-
-    def present_addresses(self) -> list[str]:
-        reached = [other.address for other in self.others if other.is_reached]
-        return _unique([self.address, *reached])[:_SHOWN_ADDRESSES]
-
-
-def _unique(texts: Sequence[str]) -> list[str]:
-    return list(dict.fromkeys(texts))
-
-
-def own_address(listen_address: str, others: Sequence[str]) -> str:
-    """Returns this machine's address on the route to other machines, with the server's port."""
-    host, port = addresses.split(listen_address)
-    if not ipaddress.ip_address(host).is_unspecified:
-        return listen_address
-    for other in others:
-        try:
-            source = addresses.towards(addresses.split(other.strip())[0])
-        except ValueError:  # the library explains a wrong address
-            continue
-        if source:
-            return addresses.joined(source, port)
-    return addresses.joined(next(iter(addresses.of_this_machine()), socket.gethostname()), port)
 
 
 class Presence:
@@ -157,7 +81,7 @@ class Presence:
     def has_result(self) -> bool | None:
         """Asks the job's servers. Returns None if none that answers has the job."""
         is_result = ffi.new("bool *")
-        servers = ",".join(_unique([*self._servers.split(",")[:1], *self._reached]))
+        servers = ",".join(unique([*self._servers.split(",")[:1], *self._reached]))
         try:
             with Client(
                 servers if self._reached else self._servers,
@@ -174,12 +98,16 @@ class Presence:
         status = ffi.new("gf_member_status *")
         try:
             while not self._is_closing.is_set():
+                self._before_poll(handle)
                 errors.checked(lib.gf_member_poll, handle, self._departure, status)
                 self._take_status(status)
         except errors.Error as error:
             self._failure = error
         finally:
             lib.gf_member_close(handle)
+
+    def _before_poll(self, handle: CData) -> None:
+        pass
 
     def _take_status(self, status: CData) -> None:
         others = status.others[0 : status.n_others]
@@ -193,13 +121,18 @@ class Member(Presence):
     """The presence of a machine whose server other machines can use.
 
     Args:
-        line: The addresses of a pasted line, or None on the first machine.
-        record: With the address, the words, and the members that the disk remembers.
-        flags: The flags of gf_member_args.
+        directory: Has members.json.
+        local_address: Where this machine reaches its own server.
+        listen_address: Where that server listens for other machines.
+        named_members: The addresses of a join command, or None on the first machine.
+        join_command: The hash of those addresses and the secret, as in the record.
+        record: With the address, the words, and what the disk remembers.
+        arguments: Further fields of gf_member_args.
 
     Attributes:
-        record: Follows the members that come and go.
+        record: Follows the members that come and go, and this machine's address.
         detours: Addresses that the workers need beside their own server.
+        is_deleted: The job that this machine had was deleted.
     """
 
     def __init__(
@@ -207,141 +140,192 @@ class Member(Presence):
         job: str,
         directory: Path,
         local_address: str,
-        line: str | None,
+        listen_address: str,
+        named_members: str | None,
+        join_command: str,
         token: str,
         record: Record,
-        **flags: bool,
+        **arguments: int,
     ) -> None:
         self.record = record
         self.detours = ""
+        self.is_deleted = False
         self._directory = directory
-        self._line = line
-        self._saved: Record | None = None
+        self._listen_address = listen_address
+        self._named_members = named_members.split(",") if named_members else []
+        self._join_command = join_command
+        self._address_check_time = time.monotonic() + _ADDRESS_CHECK_SECONDS
         self._has_warned_of_disk = False
         self._stages: dict[str, int] = {}
         self._checkpoint_step: int | None = None
         self._has_result = False
+        self._wait_reason = self._logged_wait_reason = ""
+        self._wait_reason_time = time.monotonic()
         self._has_joined = threading.Event()
         self._may_start = threading.Event()
-        self._save_record()  # for `gradfold line`
+        record.save(directory)  # for `gradfold line`
+        self._saved = record
         known = [_info_of(other) for other in record.others]
         super().__init__(
             job,
-            ",".join(filter(None, [local_address, line])),
+            ",".join([local_address, *self._named_members]),
             token,
             address=record.address.encode(),
+            has_joined_before=record.has_joined,
             known=ffi.new("gf_member_info[]", known),
             n_known=len(known),
-            has_seen_step=record.has_seen_step,
-            **flags,
+            is_join_command_new=bool(named_members) and join_command != record.join_command,
+            **arguments,
         )
 
     @property
     def has_joined(self) -> bool:
         return self._has_joined.is_set()
 
-    def wait_until_start(self, check_server: Callable[[], None]) -> None:
-        """Returns when workers may start. Raises CommandError, as may `check_server`."""
-        explanation_time = time.monotonic() + _SILENT_WAIT_SECONDS
-        has_explained = False
+    def wait_until_start(self, check: Callable[[], None]) -> None:
+        """Returns when workers may start. Calls `check` regularly, and once more at the end."""
         while not self._may_start.wait(0.05):
-            self.check()
-            check_server()
-            if time.monotonic() > explanation_time and not has_explained:
-                self._explain_wait()
-                has_explained = True
+            check()
+        check()
         if not self.has_joined and self._has_result:
             logger.info(
                 "this machine has the job's result. For further steps, it needs another member, "
                 "or --continue-alone"
             )
         elif not self.has_joined:
-            if not has_explained:
-                self._explain_wait()
-            logger.info("until a member answers, a worker can only load the job's result")
-
-    def _explain_wait(self) -> None:
-        last_step = self.record.members_of_last_step()
-        if self._has_result and not self._reached:
-            return
-        if not self._line and not last_step:
-            logger.info("looking for other members of job '%s' for some seconds", self._job)
-            return
-        known = [other.address for other in self.record.others]
-        tried = _unique([*(self._line or "").split(","), *last_step, *known])
-        silent = [address for address in tried if address and address not in self._reached]
-        facts = []
-        if silent:
-            facts.append(f"none answers at {', '.join(silent[:_SHOWN_ADDRESSES])}")
-        if self._reached:
-            facts.append(f"the machines at {', '.join(self._reached)} do not train yet")
-        if self._checkpoint_step is not None:
-            advice = (
-                f"This machine has saved step {self._checkpoint_step}, but the others may have "
-                "gone on. If they are lost, add --continue-alone"
-            )
-        elif last_step:
-            advice = "This machine has no checkpoint, so it needs one of the others"
-        else:
-            advice = "Check that their ports are open. The job may also have ended"
-        logger.warning(
-            "waiting for a member of job '%s': %s. %s", self._job, ", and ".join(facts), advice
-        )
+            logger.info("until this machine has joined, a worker can only load the job's result")
 
     def _explain(self, failure: Exception) -> str:
         text = super()._explain(failure)
-        if isinstance(failure, errors.Conflict):
-            return f"{text}, so stop that training, or delete '{self._directory}' to join it"
-        if isinstance(failure, errors.Unauthenticated):
-            return f"{text}, so its job was replaced, and `gradfold line` there prints the new line"
-        if isinstance(failure, errors.NotFound):
-            return f"{text}, so it cannot continue alone"
-        return text
+        if not isinstance(failure, errors.Conflict):
+            return text
+        if self._checkpoint_step is not None:
+            text += f", which has saved step {self._checkpoint_step}"
+        return (
+            f"{text}. To discard this machine's training, run `gradfoldctl delete {self._job}` "
+            "here, and then this command again"
+        )
+
+    # -- The thread that polls --
+
+    def _before_poll(self, handle: CData) -> None:
+        """An address stays as long as the machine has it, because other members remember it."""
+        record = self.record
+        if record.is_address_given or time.monotonic() < self._address_check_time:
+            return
+        self._address_check_time = time.monotonic() + _ADDRESS_CHECK_SECONDS
+        if record.has_address and own_address.is_on_this_machine(record.address):
+            return
+        others = [*self._named_members, *(other.address for other in record.others)]
+        address = own_address.guess(self._listen_address, others)
+        if address:
+            errors.checked(lib.gf_member_set_address, handle, address.encode())
+        self.record = dataclasses.replace(
+            record, address=address or record.address, has_address=address is not None
+        )
 
     def _take_status(self, status: CData) -> None:
         super()._take_status(status)
         others = list(status.others[0 : status.n_others])
+        has_joined = status.stage != lib.GF_STAGE_WAITING
         self.detours = to_str(status.detours)
+        self.is_deleted = bool(status.is_deleted)
         self._checkpoint_step = status.checkpoint_step if status.has_checkpoint else None
         self._has_result = bool(status.has_result)
-        self.record = dataclasses.replace(
-            self.record,
-            has_seen_step=bool(status.has_seen_step),
-            others=[_other_of(other) for other in others],
-        )
-        if status.lacks_members and not self.has_joined:
-            self._warn_of_absent_members(others)
-        if status.stage != lib.GF_STAGE_WAITING:
-            self._save_record()
+        self._update_record(status, others)
+        if has_joined:
             self._has_joined.set()
+        else:
+            self._log_wait(self._explain_wait(status, others))
         if status.stage >= lib.GF_STAGE_JOINED:
             self._log_changes(others)
         if status.may_start:
             self._may_start.set()
 
-    def _warn_of_absent_members(self, others: list[CData]) -> None:
-        absent = [
-            to_str(other.address)
-            for other in others
-            if other.was_in_last_step and other.stage == lib.GF_STAGE_ABSENT
-        ]
-        logger.warning(
-            "job '%s' continues without the machines at %s, which took part in its last step. If "
-            "they have finished the job meanwhile, it is finished a second time",
-            self._job,
-            ", ".join(_unique(absent)),
-        )
-
-    def _save_record(self) -> None:
-        if self.record == self._saved:
+    def _update_record(self, status: CData, others: list[CData]) -> None:
+        """What a waiting machine hears may be about a different job, so it is not remembered."""
+        record = self.record
+        if status.stage != lib.GF_STAGE_WAITING:
+            record = dataclasses.replace(
+                record,
+                join_command=self._join_command,
+                has_joined=True,
+                run=status.run,
+                others=[_other_of(other) for other in others],
+            )
+        elif self._named_members and not status.is_join_command_new:
+            has_joined = record.has_joined and record.join_command == self._join_command
+            record = dataclasses.replace(
+                record, join_command=self._join_command, has_joined=has_joined
+            )
+        self.record = record
+        if record == self._saved:
             return
         try:
-            self.record.save(self._directory)
-            self._saved = self.record
+            record.save(self._directory)
+            self._saved = record
         except OSError as error:
             if not self._has_warned_of_disk:
                 logger.warning("cannot note the job's members in '%s': %s", self._directory, error)
             self._has_warned_of_disk = True
+
+    def _log_wait(self, reason: str) -> None:
+        """Logs each reason that has lasted for a moment."""
+        if reason != self._wait_reason:
+            self._wait_reason = reason
+            self._wait_reason_time = time.monotonic()
+        has_lasted = time.monotonic() > self._wait_reason_time + _SILENT_WAIT_SECONDS
+        if reason and has_lasted and reason != self._logged_wait_reason:
+            logger.warning("waiting for a member of job '%s': %s", self._job, reason)
+            self._logged_wait_reason = reason
+
+    def _explain_wait(self, status: CData, others: list[CData]) -> str:
+        """Returns what the machine is waiting for, or "" if the user need not know."""
+        is_first_start = not self._named_members and not status.run
+        is_result_in_reach = status.has_result or any(
+            other.is_reached and other.stage != lib.GF_STAGE_WAITING for other in others
+        )
+        is_loading_result = status.may_start and is_result_in_reach
+        if is_first_start or is_loading_result:
+            return ""
+        missed = unique([to_str(other.address) for other in others if other.is_missed])
+        present = unique([to_str(other.address) for other in others if other.stage])
+        tried = unique([*self._named_members, *missed, *(to_str(o.address) for o in others)])
+        silent = [address for address in tried if address not in present]
+        facts = []
+        if silent:
+            facts.append(f"none answers at {', '.join(silent[:SHOWN_ADDRESSES])}")
+        if status.refusal[0] != b"\0":
+            facts.append(to_str(status.refusal))
+        if present:
+            facts.append(f"the machines at {', '.join(present)} do not train yet")
+        return f"{', and '.join(facts)}. {self._advice(status, missed)}"
+
+    def _advice(self, status: CData, missed: list[str]) -> str:
+        if status.is_join_command_new or not status.run:
+            advice = (
+                "Check that the ports of the join command are open, and that its job has not "
+                "ended or been replaced"
+            )
+            if status.run:
+                advice += (
+                    ". This machine's own job of that name is not used until a member confirms "
+                    "that it is the same training"
+                )
+            return advice
+        if missed:
+            who = f"The machines at {', '.join(missed)} took part in this machine's last step, and"
+        else:
+            who = "Other machines"
+        if status.has_checkpoint:
+            return (
+                f"{who} may have continued. This machine has saved step {status.checkpoint_step}. "
+                "If the others are lost, add --continue-alone"
+            )
+        return (
+            f"{who} may have continued. This machine has no checkpoint. If only workers with a "
+            "token still have the model, add --continue-alone to give them a server"
+        )
 
     def _log_changes(self, others: list[CData]) -> None:
         """Goes by addresses, because a machine with a new disk is a new member at the old one."""
@@ -373,6 +357,7 @@ def _info_of(other: OtherMember) -> dict[str, object]:
         "address": other.address.encode(),
         "silent_s": min(max(int(time.time() - other.heard), 0), 2**32 - 1),
         "was_in_last_step": other.was_in_last_step,
+        "folder": other.folder,
     }
 
 
@@ -381,6 +366,7 @@ def _other_of(info: CData) -> OtherMember:
         id=info.id,
         address=to_str(info.address),
         was_in_last_step=bool(info.was_in_last_step),
+        folder=info.folder,
         is_reached=bool(info.is_reached),
         heard=round(time.time() - info.silent_s),
     )

@@ -13,11 +13,13 @@ The status is 0 if a worker has the result of the finished job, and has then end
 
 import argparse
 import contextlib
+import hashlib
 import logging
 import math
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -30,10 +32,12 @@ import _gradfold_startup
 from _gradfold_startup import worker_command
 from _gradfold_startup.worker_command import Report
 from gradfold import errors
-from gradfold._cli import job_directory, job_secret, leftovers, line, member
+from gradfold._cli import job_directory, job_secret, leftovers, line, own_address
 from gradfold._cli.arguments import Parser, add_job_option
 from gradfold._cli.errors import CommandError, ExitStatus
-from gradfold._cli.member import Member, Presence, Record
+from gradfold._cli.job_directory import JobDirectory
+from gradfold._cli.member import Member, Presence
+from gradfold._cli.record import Record
 from gradfold._cli.worker_server import JobServer
 from gradfold._elastic import folder
 from gradfold._util import addresses, env
@@ -227,7 +231,7 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         parser.error("--public-address needs --listen, such as --listen 0.0.0.0:7433")
     if args.checkpoint_dir:
         try:
-            folder.count_files(args.checkpoint_dir, args.job)
+            folder.find_run(args.checkpoint_dir, args.job)
         except errors.Error as error:
             parser.error(str(error))
     program = args.command[0]
@@ -404,15 +408,13 @@ def _run_without_server(args: argparse.Namespace, secret: str | None) -> int:
     with contextlib.ExitStack() as cleanup:
         if secret:  # a pasted line from which --listen was removed
             _forget_credentials()
-            identity = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
-            job_secret.make_identity(identity, secret)
-            cleanup.enter_context(_token_for_workers(identity, args.job, "worker"))
-            shutil.rmtree(identity)
+            with job_secret.temporary_identity(secret, args.job) as identity:
+                cleanup.enter_context(_token_for_workers(identity, args.job, "worker"))
         presence = cleanup.enter_context(contextlib.closing(Presence(args.job, args.server, None)))
         return _run_workers(args.job, args.command, presence, lambda _: None)
 
 
-def _state_directory(args: argparse.Namespace) -> Path:
+def _job_directory(args: argparse.Namespace) -> JobDirectory:
     """A default that is not on a local disk becomes the checkpoint folder."""
     if args.state_dir:
         directory: Path = args.state_dir.absolute()
@@ -422,14 +424,14 @@ def _state_directory(args: argparse.Namespace) -> Path:
                 "cannot use a --state-dir within the checkpoint folder: it has the job's secret",
                 ExitStatus.USAGE,
             )
-        return directory
+        return JobDirectory(directory, directory)
     directory = job_directory.default(args.job)
     if not job_directory.is_remote(directory):
-        return directory
+        return JobDirectory(directory, directory)
     if not os.environ.get(env.CHECKPOINT_DIR):
         os.environ[env.CHECKPOINT_DIR] = str(directory.parent)
         logger.info("%s is not on a local disk, so it is the checkpoint folder", directory.parent)
-    return job_directory.local_stand_in(directory)
+    return job_directory.for_remote_home(directory)
 
 
 def _words_for_others(args: argparse.Namespace) -> list[str]:
@@ -450,47 +452,62 @@ def _words_for_others(args: argparse.Namespace) -> list[str]:
     return [*words, *args.command]
 
 
+def _folder_id(args: argparse.Namespace, directory: JobDirectory) -> int:
+    """Returns a number that is equal on machines that share their checkpoint folder; 0: none."""
+    if not os.environ[env.CHECKPOINT_DIR]:
+        return 0
+    # Two homes can have one path. But the server's directory is named after a file in the home.
+    name = args.checkpoint_dir or directory.server_path.name
+    return int.from_bytes(hashlib.sha256(os.fsencode(name.rstrip("/"))).digest()[:8], "little")
+
+
+def _note_address(args: argparse.Namespace, listen_address: str, record: Record) -> None:
+    others = [*(args.server or "").split(","), *(other.address for other in record.others)]
+    address = args.public_address or own_address.guess(listen_address, others)
+    _, port = addresses.split(listen_address)
+    record.address = address or addresses.joined(socket.gethostname(), port)
+    record.has_address = address is not None
+    record.is_address_given = bool(args.public_address)
+
+
 def _open_member(
-    args: argparse.Namespace, directory: Path, server: JobServer, has_given_secret: bool
+    args: argparse.Namespace, directory: JobDirectory, server: JobServer, has_given_secret: bool
 ) -> Member:
     assert server.listen_address
-    record = Record.load(directory)
+    record = Record.load(directory.path)
     if server.is_own or not record.address:  # else the command that has started it has decided
-        others = [*(args.server or "").split(","), *(other.address for other in record.others)]
-        record.address = args.public_address or member.own_address(server.listen_address, others)
+        _note_address(args, server.listen_address, record)
         record.listen = line.listen_for_others(args.listen or "", server.listen_address)
         record.words = _words_for_others(args)
+    run = record.run
+    if not run and not args.checkpoint_dir and os.environ[env.CHECKPOINT_DIR]:
+        run = folder.find_run(os.environ[env.CHECKPOINT_DIR], args.job)  # the home is this disk
     return Member(
         args.job,
-        directory,
+        directory.path,
         server.local_address,
+        server.listen_address,
         args.server,
+        job_secret.hash_with(server.secret, f"joins at {args.server}") if args.server else "",
         job_secret.root_token(server.identity),
         record,
+        run=run,
         has_given_secret=has_given_secret,
-        has_folder=bool(os.environ[env.CHECKPOINT_DIR]),
+        folder=_folder_id(args, directory),
         continues_alone=args.continue_alone,
     )
 
 
-def _offer_line(job: str, directory: Path, own: Member, secret: str) -> None:
-    job_secret.store(directory, secret)
-    line.announce(job, own.record, secret)
-
-
 def _check_is_not_stale(args: argparse.Namespace, directory: Path) -> None:
     """Without --listen, the machine cannot find out whether the others have gone on."""
-    record = Record.load(directory)
-    others = record.members_of_last_step()
+    others = Record.load(directory).members_of_last_step()
     if others and not args.continue_alone:
         raise CommandError(
             f"cannot continue job '{args.job}' without --listen: the machines at "
             f"{', '.join(others)} have taken part in its last step, and may have gone on. If they "
             "are lost, add --continue-alone"
         )
-    if others:
-        record.others = []
-        record.save(directory)
+    Record.remove(directory)
 
 
 def _check_server(job: str, server: JobServer) -> None:
@@ -501,30 +518,71 @@ def _check_server(job: str, server: JobServer) -> None:
         )
 
 
-def _train_with_server(
-    args: argparse.Namespace, directory: Path, server: JobServer, presence: Presence, secret: str
-) -> int:
-    needs_line = bool(args.server)  # a pasted line is passed on only if it has proved valid
+class _JoinCommandOffer:
+    """Tells the user how to add a machine, and again whenever this machine's address changes."""
 
+    def __init__(self, args: argparse.Namespace, directory: Path, own: Member, secret: str) -> None:
+        self._args = args
+        self._directory = directory
+        self._own = own
+        self._secret = secret
+        self._offered: tuple[str, bool] | None = None
+
+    def update(self) -> None:
+        if self._args.server and not self._own.has_joined:  # the pasted secret may be wrong
+            return
+        record = self._own.record
+        if self._offered == (record.address, record.has_address):
+            return
+        if self._offered is None:
+            job_secret.store(self._directory, self._secret)
+        elif record.has_address:
+            logger.info("this machine's address is now %s", record.address)
+        self._offered = record.address, record.has_address
+        line.announce(self._args.job, record, self._secret)
+
+
+def _train_with_server(
+    args: argparse.Namespace,
+    server: JobServer,
+    presence: Presence,
+    check_presence: Callable[[], None],
+    other_servers: str,
+) -> int:
     def check(running: list[Worker]) -> None:
-        nonlocal needs_line
-        presence.check()
-        if needs_line and isinstance(presence, Member) and presence.has_joined:
-            _offer_line(args.job, directory, presence, secret)
-            needs_line = False
+        check_presence()
         is_saving = any(worker.has_reported(Report.FINISHED) for worker in running)
         if not is_saving:
             _check_server(args.job, server)
 
     check([])
-    if isinstance(presence, Member):
-        os.environ[env.SERVER] = ",".join(filter(None, [server.local_address, presence.detours]))
-        jobs = args.job  # the members know only of this job's steps
-    else:
-        os.environ[env.SERVER] = server.local_address
-        jobs = "*"  # a script's own loop may name any job
+    os.environ[env.SERVER] = ",".join(filter(None, [server.workers_address, other_servers]))
+    # The members know only of this job's steps. Without them, a script may also push and pull.
+    jobs = args.job if server.listen_address else "*"
     with _token_for_workers(server.identity, jobs, "admin"):
         return _run_workers(args.job, args.command, presence, check)
+
+
+def _train_as_member(
+    args: argparse.Namespace, directory: Path, server: JobServer, own: Member, is_secret_old: bool
+) -> int:
+    offer = _JoinCommandOffer(args, directory, own, server.secret)
+
+    def check_member() -> None:
+        own.check()
+        offer.update()
+
+    def check_before_start() -> None:
+        if own.is_deleted and is_secret_old:
+            raise CommandError(
+                f"cannot continue job '{args.job}': it was deleted. Run the command again to begin "
+                "a new training, which gets a new secret"
+            )
+        check_member()
+        _check_server(args.job, server)
+
+    own.wait_until_start(check_before_start)
+    return _train_with_server(args, server, own, check_member, own.detours)
 
 
 def _run_with_server(args: argparse.Namespace, given_secret: str | None) -> int:
@@ -535,30 +593,33 @@ def _run_with_server(args: argparse.Namespace, given_secret: str | None) -> int:
             ExitStatus.USAGE,
         )
     _forget_credentials()
-    directory = _state_directory(args)
-    secret = given_secret or job_secret.stored(directory) or job_secret.derive(args.job)
-    server = JobServer(directory, args.job, secret, args.listen)
+    directory = _job_directory(args)
+    listen = args.listen and own_address.usable_listen_option(args.listen)
+    server = JobServer(directory, args.job, given_secret, listen)
     action = "started a server" if server.is_own else "using the running server"
-    logger.info("%s at %s, which keeps the job in %s", action, server.local_address, directory)
+    logger.info(
+        "%s at %s, which keeps the job in %s", action, server.local_address, directory.server_path
+    )
     logger.info("to see the progress: gradfoldctl status --admin %s", server.admin_address)
     presence: Presence
     if server.listen_address:
         presence = _open_member(args, directory, server, given_secret is not None)
     else:
-        _check_is_not_stale(args, directory)
-        job_secret.store(directory, secret)
+        _check_is_not_stale(args, directory.path)
+        job_secret.store(directory.path, server.secret)
         logger.info("no other machine can join. To allow that, add --listen 0.0.0.0:7433")
         presence = Presence(args.job, server.local_address, job_secret.root_token(server.identity))
     seconds: float | None = _LAST_STEP_SECONDS
     try:
         if isinstance(presence, Member):
-            if not args.server:
-                _offer_line(args.job, directory, presence, secret)
-            presence.wait_until_start(lambda: _check_server(args.job, server))
-        status = _train_with_server(args, directory, server, presence, secret)
+            status = _train_as_member(args, directory.path, server, presence, not given_secret)
+        else:
+            status = _train_with_server(args, server, presence, presence.check, "")
         seconds = None
     finally:
         _leave_server(server, presence, seconds)
+        if isinstance(presence, Member) and presence.is_deleted:  # the next job needs a new secret
+            job_secret.forget_job(directory.path)
     return status
 
 

@@ -18,11 +18,11 @@ import os
 import signal
 import subprocess
 import time
-from pathlib import Path
 
 from gradfold import errors
 from gradfold._cli import job_directory, job_secret
 from gradfold._cli.errors import CommandError
+from gradfold._cli.job_directory import JobDirectory
 from gradfold._client.client import Client
 from gradfold._util import addresses, programs
 
@@ -39,30 +39,37 @@ class JobServer:
     """Starts the server of a job's directory, or finds it running. Raises CommandError or OSError.
 
     Args:
+        given_secret: None for the stored one, or else a new one.
         listen: The address for other machines, as for gradfoldd.
 
     Attributes:
+        secret: The job's secret.
         identity: The directory with the server's key and root token.
-        local_address: HOST:PORT for the workers of this machine.
+        local_address: HOST:PORT on this machine.
+        workers_address: The Unix socket, over which workers share memory with the server. Without
+            one, `local_address`.
         listen_address: The address for other machines, with its port; or None.
         admin_address: HOST:PORT for `gradfoldctl status`.
     """
 
-    def __init__(self, directory: Path, job: str, secret: str, listen: str | None) -> None:
-        self.log = directory / "server.log"
-        self.identity = directory / job_directory.IDENTITY
+    def __init__(
+        self, directory: JobDirectory, job: str, given_secret: str | None, listen: str | None
+    ) -> None:
+        self.log = directory.server_path / "server.log"
+        self.identity = directory.server_path / job_directory.IDENTITY
         self._directory = directory
-        self._port_file = directory / job_directory.PORT_FILE
+        self._job = job
+        self._port_file = directory.server_path / job_directory.PORT_FILE
         self._process: subprocess.Popen[bytes] | None = None
         self._idle_seconds = _IDLE_SECONDS_WITH_LISTEN if listen else _IDLE_SECONDS
-        directory.mkdir(0o700, parents=True, exist_ok=True)
-        self._lock_path = directory / "server.lock"
+        directory.server_path.mkdir(0o700, parents=True, exist_ok=True)
+        self._lock_path = directory.server_path / "server.lock"
         self._lock = open(self._lock_path, "a+b")  # stays open: the directory may be deleted
 
         deadline = time.monotonic() + _FIND_SECONDS
         while True:
             if not self._process:
-                self._start_unless_running(secret, listen)
+                self._start_unless_running(given_secret, listen)
             if self._answers():
                 break
             if self._process and self._process.poll() is not None:
@@ -70,14 +77,14 @@ class JobServer:
                 raise CommandError(f"cannot start the server: {reason}")
             if not self._process and time.monotonic() > deadline:
                 raise CommandError(
-                    f"cannot use '{directory}': its server runs, but does not answer on this "
-                    "machine. Give each machine its own --state-dir"
+                    f"cannot use '{directory.server_path}': its server runs, but does not answer "
+                    "on this machine. Give each machine its own --state-dir"
                 )
             time.sleep(_POLL_SECONDS)
         if self._process:
-            job_directory.add_link(directory, job, addresses.split(self.admin_address)[1])
+            job_directory.add_link(directory.path, job, addresses.split(self.admin_address)[1])
         else:
-            self._check_running_server(secret, listen)
+            self._check_running_server(given_secret, listen)
 
     @property
     def is_own(self) -> bool:
@@ -116,20 +123,22 @@ class JobServer:
         """Closes the connection that has kept the server from stopping since its start."""
         self._client.close()
 
-    def _start_unless_running(self, secret: str, listen: str | None) -> None:
+    def _start_unless_running(self, given_secret: str | None, listen: str | None) -> None:
         with open(self._lock_path, "ab") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 return
             self._port_file.unlink(missing_ok=True)
-            job_secret.make_identity(self.identity, secret)
+            # Under the lock, two commands that start together cannot generate two secrets.
+            self.secret = given_secret or job_secret.stored_or_new(self._directory.path)
+            job_secret.make_identity(self.identity, self.secret, self._job)
             command = [
                 programs.find("gradfoldd"),
                 f"--listen={','.join(filter(None, [_ANY_LOCAL_PORT, listen]))}",
                 f"--admin={_ANY_LOCAL_PORT}",
                 f"--identity={self.identity}",
-                f"--state-dir={self._directory / 'state'}",
+                f"--state-dir={self._directory.server_path / 'state'}",
                 f"--port-file={self._port_file}",
                 "--local=token",
                 "--log-level=warn",
@@ -162,18 +171,24 @@ class JobServer:
             return False
         self.admin_address = dict(lines)["admin"]
         self.listen_address = others[0] if others else None
+        socket_path = dict(lines).get("unix")
+        self.workers_address = f"unix:{socket_path}" if socket_path else self.local_address
         return True
 
-    def _check_running_server(self, secret: str, listen: str | None) -> None:
+    def _check_running_server(self, given_secret: str | None, listen: str | None) -> None:
+        path = self._directory.server_path
         advice = "Stop the other `gradfold worker` of this job first"
         if listen and not self.listen_address:
             raise CommandError(
-                f"cannot listen on '{listen}': the server of '{self._directory}' already runs, "
-                f"without --listen. {advice}"
+                f"cannot listen on '{listen}': the server of '{path}' already runs, without "
+                f"--listen. {advice}"
             )
-        if job_secret.stored(self._directory) not in (None, secret):
+        self.secret = given_secret or job_secret.stored(self._directory.path) or ""
+        with job_secret.temporary_identity(self.secret, self._job) as identity:
+            is_same = job_secret.root_token(identity) == job_secret.root_token(self.identity)
+        if not is_same:
             raise CommandError(
-                f"cannot use '{self._directory}': its server runs with a different secret. {advice}"
+                f"cannot use '{path}': its server runs with a different secret. {advice}"
             )
 
 

@@ -16,9 +16,13 @@ def python() -> bytes | CData:
     return os.fsencode(sys.executable) if sys.executable else ffi.NULL
 
 
-def count_files(directory: str, job: str) -> int:
-    """Returns the number of a job's checkpoints. Raises InvalidArgument if the listing fails."""
-    count = ffi.new("size_t *")
-    arguments = os.fsencode(directory), job.encode(), python(), count
-    errors.checked(lib.gf_checkpoint_count_files, *arguments)
-    return int(count[0])
+def find_run(directory: str, job: str) -> int:
+    """Returns the id of the training whose checkpoints the folder has for this job, or 0.
+
+    Raises:
+        InvalidArgument: The folder cannot be listed.
+    """
+    run = ffi.new("uint64_t *")
+    arguments = os.fsencode(directory), job.encode(), python(), run
+    errors.checked(lib.gf_checkpoint_find_run, *arguments)
+    return int(run[0])

@@ -39,7 +39,7 @@ def _is_no_warning_of_skipped_epoch(record: logging.LogRecord) -> bool:
 
 def _job_exists(client: Client, job: str) -> bool:
     directory = os.environ.get(env.CHECKPOINT_DIR)
-    if directory and folder.count_files(directory, job) > 0:
+    if directory and folder.find_run(directory, job) != 0:
         return True
     try:
         read_checkpoint(client, job, allow_older=True)

@@ -1,0 +1,109 @@
+"""members.json: what a machine remembers of its job's members, for its next start."""
+
+import contextlib
+import dataclasses
+import json
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from gradfold._cli import job_directory
+from gradfold._cli.errors import CommandError
+
+SHOWN_ADDRESSES = 8
+_FILE = "members.json"
+
+
+@dataclass(frozen=True)
+class OtherMember:
+    """The fields of gf_member_info that outlast a restart."""
+
+    id: int
+    address: str
+    was_in_last_step: bool
+    folder: int
+    is_reached: bool
+    heard: float = field(compare=False)  # in seconds since 1970
+
+
+@dataclass
+class Record:
+    """The content of members.json.
+
+    Attributes:
+        address: Where other machines reach this machine's server; "": it has never listened.
+        is_address_given: The address is that of --public-address, and is never replaced.
+        has_address: False if the machine has no address at which its server listens.
+        listen: The value of --listen for further machines.
+        words: The options and the command that all machines need.
+        join_command: A hash of the addresses and the secret with which the disk has got its state.
+            "": the state is that of a first command.
+        has_joined: The machine was a member, so `others` has the members of its last step.
+        run: The id of the last training that the machine's server has had; 0: there was none.
+    """
+
+    address: str = ""
+    is_address_given: bool = False
+    has_address: bool = False
+    listen: str = ""
+    words: list[str] = field(default_factory=list)
+    join_command: str = ""
+    has_joined: bool = False
+    run: int = 0
+    others: list[OtherMember] = field(default_factory=list)
+
+    @classmethod
+    def load(cls, directory: Path) -> "Record":
+        """Raises CommandError if the file is damaged, because it may hide a newer state."""
+        path = directory / _FILE
+        try:
+            content = json.loads(path.read_text("utf-8"))
+            others = [_other_of_json(other) for other in content.pop("others")]
+            run = int(content.pop("run"), 16)
+            return cls(**content, run=run, others=others)
+        except FileNotFoundError:
+            return cls()
+        except (ValueError, TypeError, KeyError, AttributeError) as error:
+            raise CommandError(
+                f"cannot read '{path}', so this machine cannot tell whether its state is current. "
+                "Remove the file. Then run a join command if the job continues on other machines"
+            ) from error
+
+    def save(self, directory: Path) -> None:
+        """Raises OSError. An older file is then emptied: it may say that the machine was alone."""
+        content = dataclasses.asdict(self)
+        content["run"] = f"{self.run:x}"  # gradfoldctl cannot read integers above 2^63
+        for other in content["others"]:
+            other["id"] = f"{other['id']:x}"
+            other["folder"] = f"{other['folder']:x}"
+        try:
+            job_directory.write_file(directory / _FILE, json.dumps(content, indent=1))
+        except OSError:
+            with contextlib.suppress(OSError):
+                os.truncate(directory / _FILE, 0)
+            raise
+
+    @staticmethod
+    def remove(directory: Path) -> None:
+        (directory / _FILE).unlink(missing_ok=True)
+
+    def members_of_last_step(self) -> list[str]:
+        return unique([other.address for other in self.others if other.was_in_last_step])
+
+    def present_addresses(self) -> list[str]:
+        present = [other.address for other in self.others if other.is_reached]
+        if self.has_address:
+            present.insert(0, self.address)
+        return unique(present)[:SHOWN_ADDRESSES]
+
+
+def _other_of_json(content: dict[str, Any]) -> OtherMember:
+    for name in "id", "folder":
+        content[name] = int(content[name], 16)
+    return OtherMember(**content)
+
+
+def unique(texts: Sequence[str]) -> list[str]:
+    return list(dict.fromkeys(texts))
