@@ -30,6 +30,7 @@ int job_folder_init(struct job_folder *folder, const char *directory, const char
                     const struct storage_options *options)
 {
     char working[PATH_MAX] = ""; /* the program may change its directory later */
+    directory = storage_local_path(directory);
     const bool is_url = storage_is_url(directory);
     int length = (int)strnlen(directory, PATH_MAX);
     *folder = (struct job_folder){.files = NULL};

@@ -107,9 +107,17 @@ static int directory_write(const char *path, const struct storage_content *conte
 
 /* -- Both kinds -- */
 
+/* A bare file://, as from an empty variable, stays a URL, so that bucket_open() refuses it. */
+const char *storage_local_path(const char *place)
+{
+    const size_t length = strlen("file://");
+    const bool has_prefix = strncmp(place, "file://", length) == 0 && place[length] != '\0';
+    return has_prefix ? place + length : place;
+}
+
 bool storage_is_url(const char *place)
 {
-    return strstr(place, "://") != NULL;
+    return strstr(storage_local_path(place), "://") != NULL;
 }
 
 struct storage *storage_open(const char *place, const struct storage_options *options,
@@ -158,7 +166,7 @@ int storage_list(struct storage *storage, const char *directory, storage_visit *
 {
     if (storage->bucket != NULL)
         return bucket_list(storage->bucket, directory, visit, context, error);
-    return with_system_reason(directory_list(directory, visit, context), error);
+    return with_system_reason(directory_list(storage_local_path(directory), visit, context), error);
 }
 
 int storage_read(struct storage *storage, const char *path, uint64_t bytes_max, uint8_t **content,
@@ -170,7 +178,7 @@ int storage_read(struct storage *storage, const char *path, uint64_t bytes_max, 
     if (storage->bucket != NULL)
         failure = bucket_read(storage->bucket, path, bytes_max, content, bytes, error);
     else
-        failure = directory_read(path, bytes_max, content, bytes, error);
+        failure = directory_read(storage_local_path(path), bytes_max, content, bytes, error);
     if (failure != 0) {
         free(*content);
         *content = NULL;
@@ -183,12 +191,12 @@ int storage_write(struct storage *storage, const char *path, const struct storag
 {
     if (storage->bucket != NULL)
         return bucket_write(storage->bucket, path, content, error);
-    return directory_write(path, content, error);
+    return directory_write(storage_local_path(path), content, error);
 }
 
 int storage_delete(struct storage *storage, const char *path, struct error *error)
 {
     if (storage->bucket != NULL)
         return bucket_delete(storage->bucket, path, error);
-    return with_system_reason(unlink(path) == 0 ? 0 : errno, error);
+    return with_system_reason(unlink(storage_local_path(path)) == 0 ? 0 : errno, error);
 }

@@ -39,7 +39,10 @@ struct storage_options {
 
 struct storage;
 
+/* file:///data is the directory /data, and no URL. storage_local_path() skips that prefix, and
+ * returns any other place unchanged. */
 bool storage_is_url(const char *place);
+const char *storage_local_path(const char *place);
 
 /* Touches no file. Returns NULL after an error, whose text may be shown without the place: a URL
  * with a password is refused, because paths appear in logs. */

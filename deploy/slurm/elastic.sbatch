@@ -19,6 +19,9 @@ if [[ -z ${GRADFOLD_CHECKPOINT_DIR:-} ]]; then
     export GRADFOLD_CHECKPOINT_DIR=$PWD/checkpoints
     mkdir -p "$GRADFOLD_CHECKPOINT_DIR"
 fi
+if [[ $GRADFOLD_CHECKPOINT_DIR == file://?* ]]; then
+    GRADFOLD_CHECKPOINT_DIR=${GRADFOLD_CHECKPOINT_DIR#file://}
+fi
 
 list_checkpoints()
 {

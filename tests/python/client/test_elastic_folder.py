@@ -1,6 +1,7 @@
 """The checkpoint folder. Each `with machine()` is a new server, so all but the folder is lost.
 
-Each test runs with a directory, and with its file:// URL. test_elastic_bucket.py has S3's faults.
+Most tests run with a directory, and with its local:// URL, which fsspec serves like other stores.
+test_elastic_bucket.py has S3's faults, and test_elastic_stores.py has the other protocols.
 """
 
 import contextlib
@@ -26,7 +27,7 @@ def machine():
 
 
 @pytest.fixture(
-    params=["", pytest.param("file://", marks=pytest.mark.slow)], ids=["directory", "URL"]
+    params=["", pytest.param("local://", marks=pytest.mark.slow)], ids=["directory", "URL"]
 )
 def folder(request, tmp_path, monkeypatch):
     """The directory of the job named "job", which does not exist yet."""

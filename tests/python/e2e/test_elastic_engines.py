@@ -149,7 +149,7 @@ def test_a_cancelled_slurm_job_saves_and_an_array_resumes_it(tmp_path_factory):
 @pytest.mark.skipif(not importlib.util.find_spec("ray"), reason="needs Ray")
 def test_ray_replaces_a_lost_worker_and_a_new_cluster_resumes(tmp_path_factory):
     command = pasted("docs/deploy.md", "deploy/ray/elastic.py")
-    command = command.replace("s3://bucket/jobs", "file://$TEST_FOLDER/checkpoints")
+    command = command.replace("s3://bucket/jobs", "local://$TEST_FOLDER/checkpoints")
     check_training(
         tmp_path_factory,
         f"command={shlex.quote(command)}"

@@ -7,8 +7,19 @@ from gradfold import errors
 from gradfold._client.ffi import CData, ffi, lib
 
 
+def _local_path(directory: str) -> str:
+    """Follows storage_local_path() of the C library, which refuses a bare file://."""
+    return directory.removeprefix("file://") or directory
+
+
 def is_url(directory: str) -> bool:
-    return "://" in directory
+    """Whether fsspec serves the folder. file:///data is the directory /data, and no URL."""
+    return "://" in _local_path(directory)
+
+
+def absolute(directory: str) -> str:
+    """Returns a URL unchanged, and otherwise the directory's absolute path, without file://."""
+    return directory if is_url(directory) else os.path.abspath(_local_path(directory))
 
 
 def python() -> bytes | CData:
