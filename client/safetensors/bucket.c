@@ -61,7 +61,8 @@ struct bucket_call {
     unsigned cancellations; /* of the bucket, when the operation began */
     unsigned silence_ms_max;
     int failure;
-    bool is_done; /* FRAME_DONE has come, so the helper awaits a request */
+    bool is_done;        /* FRAME_DONE has come, so the helper awaits a request */
+    bool has_old_helper; /* an earlier operation has started the helper */
     struct error *error;
 };
 
@@ -264,6 +265,16 @@ static void call_start_helper(struct bucket_call *call)
     call_send(call, bucket_helper_start, (uint64_t)(bucket_helper_end - bucket_helper_start));
 }
 
+static void call_send_request(struct bucket_call *call, struct bucket_frame request,
+                              const char *url)
+{
+    call->has_old_helper = call->bucket->socket >= 0;
+    if (!call->has_old_helper)
+        call_start_helper(call);
+    request.payload_bytes = strlen(url);
+    call_send_frame(call, request, url);
+}
+
 static struct bucket_call call_begin(struct bucket *bucket, struct bucket_frame request,
                                      const char *url, struct error *error)
 {
@@ -275,16 +286,20 @@ static struct bucket_call call_begin(struct bucket *bucket, struct bucket_frame 
     struct pollfd socket = {.fd = bucket->socket, .events = POLLIN};
     if (poll(&socket, 1, 0) > 0) /* the helper was killed while it had no work */
         stop_helper(bucket);
-    if (bucket->socket < 0)
-        call_start_helper(&call);
-    request.payload_bytes = strlen(url);
-    call_send_frame(&call, request, url);
+    call_send_request(&call, request, url);
     return call;
+}
+
+/* A client library reads its credentials once, and may never repair a dropped connection. So a
+ * helper that has failed would fail again, while a new one may succeed. */
+static bool call_has_spoiled_helper(const struct bucket_call *call)
+{
+    return !call->is_done || (call->failure != 0 && call->failure != ENOENT);
 }
 
 static int call_end(struct bucket_call *call)
 {
-    if (!call->is_done)
+    if (call_has_spoiled_helper(call))
         stop_helper(call->bucket);
     reap_starter(call->bucket);
     pthread_mutex_unlock(&call->bucket->mutex);
@@ -293,19 +308,39 @@ static int call_end(struct bucket_call *call)
 
 /* -- The operations -- */
 
-int bucket_list(struct bucket *bucket, const char *url, storage_visit *visit, void *context,
-                struct error *error)
+/* Returns whether any entry has come. */
+static bool receive_entries(struct bucket_call *call, storage_visit *visit, void *context)
 {
-    struct bucket_frame frame = {.kind = FRAME_LIST};
-    struct bucket_call call = call_begin(bucket, frame, url, error);
+    struct bucket_frame frame;
     char name[TEXT_BYTES_MAX];
-    while (call_next_frame(&call, &frame, name)) {
+    bool has_entries = false;
+    while (call_next_frame(call, &frame, name)) {
         const struct storage_entry entry = {
             .name = name, .bytes = frame.number, .modified = (time_t)frame.detail};
         if (frame.kind != FRAME_ENTRY)
-            call_lose_helper(&call);
+            call_lose_helper(call);
         else if (visit != NULL)
-            call_fail(&call, visit(context, &entry), NULL);
+            call_fail(call, visit(context, &entry), NULL);
+        has_entries = true;
+    }
+    return has_entries;
+}
+
+/* FTP servers close a connection that is idle for 300 s, which is also the interval between files.
+ * Each write begins with a listing, so without a second attempt every other file would be lost. */
+int bucket_list(struct bucket *bucket, const char *url, storage_visit *visit, void *context,
+                struct error *error)
+{
+    const struct bucket_frame request = {.kind = FRAME_LIST};
+    struct bucket_call call = call_begin(bucket, request, url, error);
+    const bool has_entries = receive_entries(&call, visit, context);
+    const bool has_given_up = call.failure == ECANCELED || call.failure == ETIMEDOUT;
+    if (call.has_old_helper && call_has_spoiled_helper(&call) && !has_given_up && !has_entries) {
+        stop_helper(bucket);
+        call.failure = 0;
+        call.is_done = false;
+        call_send_request(&call, request, url);
+        receive_entries(&call, visit, context);
     }
     return call_end(&call);
 }

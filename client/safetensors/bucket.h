@@ -9,6 +9,8 @@
  * What can go wrong:
  *   1  Python or a package is missing   the operation fails, and names the command that installs it
  *   2  a request hangs                  the socket is closed, and the next operation has a new helper
+ *   2  credentials expire, or the       as above, after any failure but ENOENT. A listing that fails
+ *      connection drops                 on an old helper is repeated at once on a new one
  *   2  an upload is interrupted         the helper aborts it, because FRAME_COMMIT has not come */
 #pragma once
 
