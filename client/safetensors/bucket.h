@@ -11,7 +11,9 @@
  *   2  a request hangs                  the socket is closed, and the next operation has a new helper
  *   2  credentials expire, or the       as above, after any failure but ENOENT. A listing that fails
  *      connection drops                 on an old helper is repeated at once on a new one
- *   2  an upload is interrupted         the helper aborts it, because FRAME_COMMIT has not come */
+ *   2  an upload is interrupted         the helper aborts it, because FRAME_COMMIT has not come
+ *   2  the store keeps other bytes      their number differs, so the file is deleted, and the write
+ *                                       fails */
 #pragma once
 
 #include "safetensors/storage.h"

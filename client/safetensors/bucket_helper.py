@@ -12,6 +12,7 @@ frame has a kind, a number, a detail, and the length of the payload that follows
 DONE has an errno or 0, and the reason as its payload.
 """
 
+import calendar
 import contextlib
 import datetime
 import errno
@@ -24,7 +25,7 @@ import threading
 import time
 
 LIST, READ, WRITE, DELETE, ENTRY, DATA, COMMIT, DONE = range(1, 9)
-WRITE_UNIQUE, WRITE_NEW, WRITE_REPLACING = range(3)
+WRITE_UNIQUE, WRITE_NOTE, WRITE_NEW, WRITE_REPLACING = range(4)
 FRAME = struct.Struct("=QQqQ")
 MIB = 2**20
 READ_BYTES = 8 * MIB
@@ -32,8 +33,16 @@ PART_BYTES_MIN, PART_BYTES_USUAL_MAX = 8 * MIB, 32 * MIB
 PARTS_MAX = 9000  # S3 allows 10,000
 TEXT_BYTES_MAX = 1500
 ABORT_SECONDS = 10
-PACKAGES = {"s3": "s3fs", "s3a": "s3fs", "gs": "gcsfs", "gcs": "gcsfs"}
-TIME_KEYS = ("LastModified", "mtime", "last_modified", "time")
+PACKAGES = {
+    **dict.fromkeys(["s3", "s3a"], "s3fs"),
+    **dict.fromkeys(["gs", "gcs"], "gcsfs"),
+    **dict.fromkeys(["abfs", "abfss", "az"], "adlfs"),
+    **dict.fromkeys(["sftp", "ssh"], "fsspec paramiko"),
+    **dict.fromkeys(["webdav", "dav"], "fsspec webdav4"),
+}
+# Other clients ignore autocommit=False, or write to the server's /tmp, which an account may lack.
+PROTOCOLS_WITH_COMMIT = ("s3", "s3a", "gs", "gcs")
+TIME_KEYS = ("LastModified", "mtime", "last_modified", "modified", "time")
 # Google's quotaExceeded limits a rate. To take it for a full bucket would delete older files.
 FULL_BUCKET = re.compile(r"\((XMinioStorageFull|XMinioAdminBucketQuotaExceeded|QuotaExceeded)\)")
 ERRNOS = {FileNotFoundError: errno.ENOENT, FileExistsError: errno.EEXIST}
@@ -79,12 +88,30 @@ def describe(error):
     text = str(cause)
     if isinstance(cause, FileNotFoundError) and cause.errno is None:
         text = f"nothing has the name {text}"
+    elif isinstance(cause, EOFError):
+        text = "the server has closed the connection"
     elif not isinstance(cause, OSError) and cause is error:
         text = f"{type(error).__name__}: {text}"
     number = ERRNOS.get(type(error), errno.EIO)
-    if FULL_BUCKET.search(text) or getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT):
+    if FULL_BUCKET.search(text):
         number = errno.ENOSPC
+    elif getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT):
+        # This machine's disk is full. Passing on ENOSPC would delete the store's older files.
+        text += ". The store's client may need room for the whole file in this machine's $TMPDIR"
     return number, without_secrets(text)
+
+
+def avoid_s3_checksums(profile):
+    """Some stores refuse botocore's checksum, and others keep it as part of the file.
+
+    Our files have their own checksum. A bucket with Object Lock requires botocore's, so the user's
+    setting wins. The variable would override the configuration file, which is why that is read.
+    """
+    import botocore.session
+
+    settings = botocore.session.Session(profile=profile).get_scoped_config()
+    if "request_checksum_calculation" not in settings:
+        os.environ.setdefault("AWS_REQUEST_CHECKSUM_CALCULATION", "when_required")
 
 
 def open_file_system(url):
@@ -96,7 +123,13 @@ def open_file_system(url):
     try:
         import fsspec
 
-        return fsspec.core.url_to_fs(url)[0]
+        webdav = fsspec.config.conf.get("webdav", {})
+        if isinstance(webdav.get("auth"), list):  # findings/webdav4_refuses_its_password.sh
+            webdav["auth"] = tuple(webdav["auth"])
+        files = fsspec.core.url_to_fs(url)[0]
+        if PACKAGES.get(protocol) == "s3fs":
+            avoid_s3_checksums(files.kwargs.get("profile"))  # s3fs connects at its first request
+        return files
     except ImportError as error:
         package = PACKAGES.get(protocol, "fsspec" if error.name == "fsspec" else None)
         advice = f"Run `{sys.executable} -m pip install {package}`" if package else error
@@ -114,18 +147,51 @@ def seconds_of(info):
             return int(info[key].timestamp())
         if isinstance(info.get(key), (int, float)):
             return int(info[key])
+    if re.match(r"\d{14}", str(info.get("modify"))):  # FTP, in UTC
+        return calendar.timegm(time.strptime(info["modify"][:14], "%Y%m%d%H%M%S"))
     return 0
+
+
+def write_piece(file, data):
+    """By default, paramiko awaits an answer to every 32 KiB, which gives about 1 MB/s.
+
+    If it never waits, it loses errors: findings/paramiko_drops_a_refused_write.sh. So the last byte
+    waits, and that checks all earlier answers.
+    """
+    if not hasattr(file, "set_pipelined"):
+        file.write(data)
+        return
+    for is_pipelined, part in (True, data[:-1]), (False, data[-1:]):
+        file.set_pipelined(is_pipelined)
+        file.write(part)
+        file.flush()
 
 
 class Helper:
     def __init__(self):
         self._channel = Channel()
         self._files = None  # the file system
-        self._has_directories = False
-        self._upload = None  # an open file that is not committed
+        self._protocol = None
+        self._upload = None  # the open file. If nothing referred to it, it would be published
+        self._undo = None  # a function that removes what an unfinished write has left
+
+    def _forget_listings(self):
+        self._files.invalidate_cache()
+        self._files.dircache.clear()  # not each file system does that above
+
+    def _stored_size(self, path):
+        """Returns None for a missing file. fsspec's exists() would take any error for that."""
+        self._forget_listings()
+        try:
+            return self._files.info(path)["size"] or 0
+        except FileNotFoundError:
+            return None
 
     def _list(self, path):
-        for info in self._files.ls(path, detail=True):
+        entries = self._files.ls(path, detail=True)
+        if not entries and self._protocol == "ftp":
+            self._files.info(path)  # raises for a missing directory, which vsftpd lists as empty
+        for info in entries:
             # A bucket may list the object that stands for the folder itself.
             if info["name"].rstrip("/") != path.rstrip("/"):
                 name = os.fsencode(info["name"].rstrip("/").rpartition("/")[2])
@@ -144,44 +210,115 @@ class Helper:
             data = self._files.cat_file(path, start=start, end=min(start + READ_BYTES, size))
             self._channel.send(DATA, payload=data)
 
-    def _write_in_equal_parts(self, data, part_bytes):
-        """s3fs sends all that it has as one part, and Cloudflare's R2 refuses unequal parts."""
-        while data:
-            room = part_bytes - self._upload.tell() % part_bytes
-            self._upload.write(data[:room])
-            data = data[room:]
+    def _delete(self, path):
+        try:
+            self._files.rm_file(path)
+        except Exception:
+            # FTP has one answer for a file that is protected, and one that is deleted already.
+            if self._protocol == "ftp" and self._stored_size(path) is None:
+                raise FileNotFoundError(path) from None
+            raise
 
-    def _write(self, path, size, mode):
-        """Uses no `with`, because of findings/s3fs_commits_half_a_file.sh."""
+    def _upload_frames(self, path, size, **options):
+        """Writes the frames up to COMMIT to a file, closes it, and returns the number of bytes.
+
+        Uses no `with`, because of findings/s3fs_commits_half_a_file.sh.
+        """
         part_bytes = min(max(size // 32, PART_BYTES_MIN), PART_BYTES_USUAL_MAX)
         part_bytes = max(part_bytes, size // PARTS_MAX + MIB) // MIB * MIB
-        if mode == WRITE_UNIQUE and self._has_directories:
-            with contextlib.suppress(OSError):  # the job's directory exists, or open() says why not
-                self._files.mkdir(path.rpartition("/")[0], create_parents=False)
-        self._upload = self._files.open(path, "wb", block_size=part_bytes, autocommit=False)
+        self._upload = self._files.open(path, "wb", block_size=part_bytes, **options)
+        written = 0
         while True:
             kind, _, _, data = self._channel.receive()
             if kind == COMMIT:
                 break
-            self._write_in_equal_parts(data, part_bytes)
+            # s3fs sends all that it has as one part, and Cloudflare's R2 refuses unequal parts.
+            while data:
+                room = part_bytes - written % part_bytes
+                piece, data = data[:room], data[room:]
+                write_piece(self._upload, piece)
+                written += len(piece)
         self._upload.close()
-        if mode == WRITE_NEW and self._files.exists(path):
+        return written
+
+    def _check_size(self, path, written):
+        """A store can report success although it has kept other bytes."""
+        stored = self._stored_size(path)
+        if stored is None:
+            raise OSError("the file was written, but the store does not show it")
+        if stored != written:
+            with contextlib.suppress(Exception):
+                self._files.rm_file(path)
+            raise OSError(f"{written} bytes were written, but the store has kept {stored}")
+
+    def _check_name_is_free(self, path, mode):
+        if mode == WRITE_NEW and self._stored_size(path) is not None:
             raise FileExistsError("the file exists")
+
+    def _write_and_commit(self, path, size, mode):
+        """Without discard(), the bucket would keep an upload's parts, and charge for them."""
+        self._undo = lambda: self._upload.discard()
+        written = self._upload_frames(path, size, autocommit=False)
+        self._check_name_is_free(path, mode)
         self._upload.commit()
+        self._undo = None
+        self._check_size(path, written)
+
+    def _write_plainly(self, path, size, mode):
+        """A checkpoint needs no atomic write, because its name contains its size."""
+        with contextlib.suppress(Exception):  # the job's directory exists, or open() says why not
+            self._files.mkdir(path.rpartition("/")[0], create_parents=False)
+        if mode == WRITE_NOTE:  # another worker may be rewriting the note, or rely on it
+            self._upload_frames(path, size)
+            return
+        self._undo = lambda: self._files.rm_file(path)
+        self._check_size(path, self._upload_frames(path, size))
+        self._undo = None
+
+    def _move(self, source, target, mode):
+        try:
+            self._files.mv(source, target)
+        except Exception:
+            # WebDAV and some FTP servers move nothing onto an existing file. If the source is
+            # missing, the move has happened, and the target is the only copy.
+            both_exist = None not in (self._stored_size(source), self._stored_size(target))
+            if mode != WRITE_REPLACING or not both_exist:
+                raise
+            self._files.rm_file(target)
+            self._files.mv(source, target)
+
+    def _write_and_move(self, path, size, mode):
+        temporary = f"{path}.{os.urandom(4).hex()}.tmp"
+        self._undo = lambda: self._files.rm_file(temporary)
+        written = self._upload_frames(temporary, size)
+        self._check_size(temporary, written)
+        self._check_name_is_free(path, mode)
+        self._undo = None  # a move that fails may have removed the old file
+        try:
+            self._move(temporary, path, mode)
+        except Exception as error:
+            raise OSError(f"{describe(error)[1]}. The complete file is '{temporary}'") from None
+        self._check_size(path, written)
+
+    def _write(self, path, size, mode):
+        if self._protocol in PROTOCOLS_WITH_COMMIT:
+            self._write_and_commit(path, size, mode)
+        elif mode in (WRITE_NEW, WRITE_REPLACING):
+            self._write_and_move(path, size, mode)
+        else:
+            self._write_plainly(path, size, mode)
         self._upload = None
 
     def _abort_upload(self):
-        """Without this, the bucket would keep the parts, and charge for them."""
-        if self._upload is not None:
+        if self._undo is not None:
             with contextlib.suppress(Exception):
-                self._upload.discard()
+                self._undo()
 
     def _execute(self, kind, number, detail, url):
         if self._files is None:
             self._files = open_file_system(url)
-            self._has_directories = url.partition("://")[0] not in PACKAGES
-        self._files.invalidate_cache()
-        self._files.dircache.clear()  # not each file system does that above
+            self._protocol = url.partition("://")[0]
+        self._forget_listings()
         path = self._files._strip_protocol(url)
         if kind == LIST:
             self._list(path)
@@ -190,7 +327,7 @@ class Helper:
         elif kind == WRITE:
             self._write(path, number, detail)
         else:
-            self._files.rm_file(path)
+            self._delete(path)
 
     def _serve(self):
         while True:

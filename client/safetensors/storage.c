@@ -94,7 +94,7 @@ static int directory_write(const char *path, const struct storage_content *conte
                            struct error *error)
 {
     char name[PATH_MAX];
-    if (content->mode != WRITE_UNIQUE) {
+    if (content->mode == WRITE_NEW || content->mode == WRITE_REPLACING) {
         const bool replaces = content->mode == WRITE_REPLACING;
         return whole_file_write(path, replaces, content->fill, content->context, error) ? 0 : EIO;
     }

@@ -21,6 +21,7 @@ typedef int storage_visit(void *context, const struct storage_entry *entry);
 
 enum write_mode {
     WRITE_UNIQUE,   /* under a name that nobody reads before the file has the size in that name */
+    WRITE_NOTE,     /* only the name counts, and several workers may write it at the same time */
     WRITE_NEW,      /* the file appears whole or not at all. EEXIST: the name is taken */
     WRITE_REPLACING /* like WRITE_NEW, and an old file stays until the new one is whole */
 };
