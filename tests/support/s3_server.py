@@ -1,5 +1,6 @@
 """moto's S3 server on loopback, in front of which a test can refuse, throttle or hold requests."""
 
+import io
 import logging
 import threading
 from dataclasses import dataclass
@@ -17,11 +18,15 @@ STATUSES = {
     "XMinioStorageFull": "507 Insufficient Storage",
 }
 HANG = "hang"
+ADD_BYTES = "add bytes"  # the request succeeds, but the stored object is longer than its body
 
 
 @dataclass
 class Fault:
-    """Hits the next `count` requests whose "METHOD /path?query" has all words."""
+    """Hits the next `count` requests whose "METHOD /path?query authorization" has all words.
+
+    The authorization contains the key's id, and the names of the signed headers.
+    """
 
     code: str
     words: tuple[str, ...]
@@ -79,11 +84,15 @@ class S3Server:
     def _answer(self, environment, start_response):
         method, path = environment["REQUEST_METHOD"], environment["PATH_INFO"]
         request = f"{method} {path}?{unquote(environment['QUERY_STRING'])}"
+        request += " " + environment.get("HTTP_AUTHORIZATION", "")
         for fault in self._faults:
             if fault.hits < fault.count and all(word in request for word in fault.words):
                 fault.hits += 1
-                environment["wsgi.input"].read(int(environment.get("CONTENT_LENGTH") or 0))
-                return self._refuse(fault.code, start_response)
+                body = environment["wsgi.input"].read(int(environment.get("CONTENT_LENGTH") or 0))
+                if fault.code != ADD_BYTES:
+                    return self._refuse(fault.code, start_response)
+                body += b"\r\n0\r\n"
+                environment |= {"wsgi.input": io.BytesIO(body), "CONTENT_LENGTH": str(len(body))}
         if method == "PUT" and "partNumber" in request:
             self.part_sizes.append(int(environment["CONTENT_LENGTH"]))
         return self._moto(environment, start_response)

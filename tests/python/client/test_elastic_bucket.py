@@ -13,7 +13,7 @@ from harness import BUILD, SUPPORT, Restartable
 from pages import pasted
 from server import SCALE, wait_until
 from test_elastic import LIKE, Worker, bits, expected
-from test_elastic_folder import first_step, machine, train_until
+from test_elastic_folder import ctl, first_step, machine, train_until
 from test_elastic_leave import NEVER, leave_after
 
 import gradfold
@@ -51,12 +51,6 @@ def bucket(monkeypatch):
     monkeypatch.setenv("GRADFOLD_CHECKPOINT_DIR", made.url)
     yield made
     made.close()
-
-
-def ctl(*arguments, python=sys.executable):
-    variables = os.environ | {"GRADFOLD_PYTHON": python}
-    command = [f"{BUILD}/bin/gradfoldctl", *arguments]
-    return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
 
 
 def test_a_job_resumes_from_a_bucket_which_keeps_few_files(bucket, caplog):
@@ -137,6 +131,45 @@ def test_a_refused_upload_warns_and_leaves_no_file(bucket, caplog):
         worker.run(6)
     assert first_step() == 6
     wait_until(lambda: not bucket.open_uploads(), "the abort of the uploads")
+
+
+def test_a_renewed_credentials_file_costs_no_file(bucket, caplog, monkeypatch, tmp_path):
+    file = tmp_path / "credentials"
+    file.write_text("[default]\naws_access_key_id = first\naws_secret_access_key = test\n")
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(file))
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    with machine() as client:
+        worker = Worker(client, "job").run(2)
+        file.write_text(file.read_text().replace("first", "second"))
+        expiry = bucket.add_fault("ExpiredToken", "Credential=first/")
+        worker.run(3)
+    assert expiry.hits > 0 and bucket.steps()[-1] == 3 and "WARNING" not in caplog.text
+
+
+def test_a_file_that_the_store_has_changed_does_not_count(bucket, caplog):
+    with Restartable() as server, gradfold.connect(server.where) as client:
+        worker = Worker(client, "job").run(2)
+        bucket.add_fault(s3_server.ADD_BYTES, "PUT")
+        worker.run(3)
+        assert "bytes were written, but the store has kept" in caplog.text
+        export = ctl("export", f"--server={server.where}", "job", f"{bucket.url}/model")
+        assert export.returncode != 0 and "the store has kept" in export.stderr
+        with pytest.raises(gradfold.InvalidArgument, match="the store has kept"):
+            Worker(client, "new")
+    assert bucket.steps() == [1, 2] and len(bucket.names()) == 3
+
+
+@pytest.mark.parametrize("setting", [None, "variable", "file"])
+def test_uploads_have_a_checksum_only_if_the_user_asks(bucket, monkeypatch, tmp_path, setting):
+    if setting == "variable":
+        monkeypatch.setenv("AWS_REQUEST_CHECKSUM_CALCULATION", "when_supported")
+    if setting == "file":
+        (tmp_path / "config").write_text("[default]\nrequest_checksum_calculation = when_supported")
+        monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    checksums = bucket.add_fault("SlowDown", "PUT", "x-amz-checksum-", count=1)
+    assert first_step() == 0
+    assert checksums.hits == (0 if setting is None else 1)
 
 
 def test_a_full_bucket_loses_its_older_files(bucket):
@@ -246,4 +279,12 @@ def test_a_missing_python_or_package_names_the_remedy(bucket, tmp_path):
     assert "apt install python3-pip" in ctl("import", "job", file, python="no-python").stderr
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "empty"], check=True)
     python = f"{tmp_path}/empty/bin/python"
-    assert f"`{python} -m pip install s3fs`" in ctl("import", "job", file, python=python).stderr
+    for url, packages in (
+        (file, "s3fs"),
+        ("abfs://models/file", "adlfs"),
+        ("sftp://host/file", "fsspec paramiko"),
+        ("webdav://models/file", "fsspec webdav4"),
+        ("ftp://host/file", "fsspec"),
+    ):
+        advice = f"`{python} -m pip install {packages}`"
+        assert advice in ctl("import", "job", url, python=python).stderr

@@ -18,6 +18,7 @@ from test_elastic import Worker, bits, expected
 from test_elastic_leave import NEVER, leave_after
 
 import gradfold
+from gradfold._elastic.folder import absolute
 
 
 @contextlib.contextmanager
@@ -53,6 +54,12 @@ def first_step():
         return Worker(client, "job").state["count"]
 
 
+def ctl(*arguments, python=sys.executable):
+    variables = os.environ | {"GRADFOLD_PYTHON": python}
+    command = [f"{BUILD}/bin/gradfoldctl", *arguments]
+    return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+
+
 def test_jobs_that_share_a_folder_resume_where_their_last_worker_left(folder, caplog):
     train_until(7)
     train_until(5, "job.2")
@@ -60,6 +67,40 @@ def test_jobs_that_share_a_folder_resume_where_their_last_worker_left(folder, ca
         workers = [Worker(client, job).run(9) for job in ("job", "job.2")]
     assert [(w.seen[0][0], bits(w.state)) for w in workers] == [(7, expected(9)), (5, expected(9))]
     assert "WARNING" not in caplog.text
+
+
+def test_a_file_url_is_a_directory_and_needs_no_python(tmp_path, monkeypatch):
+    url, file = f"file://{tmp_path}", f"file://{tmp_path}/model.safetensors"
+    monkeypatch.setenv("GRADFOLD_PYTHON", "no-python")
+    monkeypatch.setenv("GRADFOLD_CHECKPOINT_DIR", url)
+    train_until(3)
+    with Restartable() as server, gradfold.connect(server.where) as client:
+        assert Worker(client, "job").run(5).seen[0][0] == 3
+        for command, *arguments in (
+            ("export", "job", file),
+            ("export", "--force", "job", file),
+            ("import", "copy", file),
+            ("delete", f"--checkpoint-dir={url}", "job"),
+        ):
+            done = ctl(command, f"--server={server.where}", *arguments, python="no-python")
+            assert done.returncode == 0, done.stderr
+        with pytest.raises(gradfold.InvalidArgument, match="names no bucket"):
+            Worker(client, "job", checkpoint_dir="file://")
+    assert not files(tmp_path / "job") and (tmp_path / "model.safetensors").exists()
+
+
+@pytest.mark.parametrize(
+    "given, resolved",
+    [
+        ("jobs", "/jobs"),
+        ("file:///a/jobs", "/a/jobs"),
+        ("s3://a", "s3://a"),
+        ("file://", "file://"),
+    ],
+)
+def test_only_a_directory_is_made_absolute(monkeypatch, given, resolved):
+    monkeypatch.chdir("/")
+    assert absolute(given) == resolved
 
 
 def test_short_lives_without_a_warning_make_progress(folder):
