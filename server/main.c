@@ -147,9 +147,9 @@ static int choose_socket(struct server_options *options, char *folder)
     return fd;
 }
 
-/* Returns the signals for the server, which it reads from a descriptor. They interrupt no thread any
- * more, because all threads that start later inherit the mask. */
-static sigset_t block_signals(bool is_private)
+/* Returns a descriptor from which the signals for the server can be read, or -1. They interrupt no
+ * thread any more, because all threads that start later inherit the mask. */
+static int process_open_signals(bool is_private)
 {
     sigset_t set;
     sigemptyset(&set);
@@ -167,7 +167,7 @@ static sigset_t block_signals(bool is_private)
     pthread_sigmask(SIG_BLOCK, &set, NULL);
     signal(SIGPIPE, SIG_IGN); /* writing to a closed connection is an ordinary error */
     signal(SIGXFSZ, SIG_IGN); /* a limit of file sizes is like a full disk */
-    return set;
+    return signalfd(-1, &set, SFD_NONBLOCK | SFD_CLOEXEC);
 }
 
 /* Tells systemd the state of a service with Type=notify. A lost datagram does no harm: systemd then
@@ -295,15 +295,15 @@ static void process_report(struct process *p)
         process_watch_ranks(p);
 }
 
-static enum code process_run(struct server_options *options, const char *kernels,
-                             const sigset_t *signals, struct private_ranks *ranks, struct log *log)
+static enum code process_run(struct server_options *options, const char *kernels, int signals_fd,
+                             struct private_ranks *ranks, struct log *log)
 {
     struct process p = {.ranks = options->is_private ? ranks : NULL,
                         .options = options,
-                        .signals_fd = signalfd(-1, signals, SFD_NONBLOCK | SFD_CLOEXEC),
+                        .signals_fd = signals_fd,
                         .log = log};
     struct error error;
-    int failure = p.signals_fd < 0 ? -errno : uv_loop_init(&p.loop);
+    int failure = uv_loop_init(&p.loop);
     if (failure == 0)
         failure = uv_poll_init(&p.loop, &p.signals, p.signals_fd);
     if (failure != 0) {
@@ -329,7 +329,6 @@ static enum code process_run(struct server_options *options, const char *kernels
         server_stop(p.server);
     uv_run(&p.loop, UV_RUN_DEFAULT);
     uv_loop_close(&p.loop);
-    close(p.signals_fd);
     if (options->port_file[0] && code == CODE_OK)
         unlink(options->port_file);
     return code;
@@ -364,7 +363,11 @@ static int prepare_and_run(struct server_options *options)
         if (default_state_choose(options, &log, &error) != CODE_OK)
             return fail_to_start(&log, &error);
     }
-    const sigset_t signals = block_signals(options->is_private);
+    const int signals_fd = process_open_signals(options->is_private);
+    if (signals_fd < 0) {
+        error_system(&error, "receive signals");
+        return fail_to_start(&log, &error);
+    }
     if (thread_pool_start((unsigned)options->threads, &error) != CODE_OK)
         return fail_to_start(&log, &error);
     const int folder_fd = choose_socket(options, folder);
@@ -374,9 +377,9 @@ static int prepare_and_run(struct server_options *options)
                   LOG_TEXT("reason", strerror(errno)));
         return EXIT_FAILURE;
     }
-    enum code code = process_run(options, kernels, &signals, &ranks, &log);
+    enum code code = process_run(options, kernels, signals_fd, &ranks, &log);
     for (unsigned n = 0; code == CODE_INTERNAL && n <= LIMIT_JOBS; n++) /* a damaged state */
-        code = process_run(options, kernels, &signals, &ranks, &log);
+        code = process_run(options, kernels, signals_fd, &ranks, &log);
     if (folder_fd >= 0)
         delete_socket_folder(folder_fd, folder);
     return code == CODE_OK                 ? EXIT_SUCCESS

@@ -58,12 +58,14 @@ static int run_first_work(unsigned n_threads)
 enum code thread_pool_start(unsigned n_threads, struct error *error)
 {
     int failure = probe_threads(n_threads);
-    if (failure == 0)
-        failure = run_first_work(n_threads);
-    if (failure == 0)
-        return CODE_OK;
-    return error_set(error, CODE_UNAVAILABLE,
-                     "cannot start %u threads for folding: %s. Raise the limit of processes, or "
-                     "lower --threads",
-                     n_threads, uv_strerror(failure));
+    if (failure != 0)
+        return error_set(
+            error, CODE_UNAVAILABLE,
+            "cannot start %u threads for folding: %s. Raise the limit of processes, or "
+            "lower --threads",
+            n_threads, uv_strerror(failure));
+    failure = run_first_work(n_threads);
+    if (failure != 0)
+        return error_set(error, CODE_UNAVAILABLE, "%s", uv_strerror(failure));
+    return CODE_OK;
 }

@@ -16,6 +16,7 @@
  *   4  the first machine ends before the job begins    the member fails */
 #include "gradfold/member.h"
 
+#include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -230,8 +231,10 @@ static bool check_is_same_training(gf_member *member)
         const uint64_t run = server_live_run(job, server);
         if (own_run != 0 && run != 0 && run != own_run && server->report.stage != GF_STAGE_WAITING)
             return loop_fail(job, GF_CONFLICT,
-                             "%.127s has a different training of this name than this machine",
-                             server_title(server));
+                             "%.127s has a different training of this name than this machine, "
+                             "which has saved step %" PRIu64,
+                             server_title(server),
+                             own_server(member)->report.checkpoint.position.step);
     }
     return true;
 }

@@ -70,6 +70,33 @@ class Machine(network.Machine):
         self._router.shell(f"nft add rule ip router mapped_ports {rule}")
         self.endpoint = f"{network.SERVER}:{port}"
 
+    def remove_address(self):
+        self.shell("ip -4 address flush dev eth0")
+
+    def give_new_address(self):
+        """As DHCP does after remove_address()."""
+        network_part = f"10.9.{self.number + 1}"
+        self.address = f"{network_part}.77"
+        self.endpoint = f"{self.address}:{PORT}"
+        self.shell(
+            f"ip address add {self.address}/24 dev eth0\n"
+            f"ip route add 10.9.0.0/16 via {network_part}.1"
+        )
+
+    def change_to_ipv6(self):
+        network_part = f"fd09:{self.number + 1}:"
+        self.address = f"{network_part}:2"
+        self.endpoint = f"[{self.address}]:{PORT}"
+        self.remove_address()
+        self._router.shell(
+            "echo 1 > /proc/sys/net/ipv6/conf/all/forwarding\n"
+            f"ip address add {network_part}:1/64 dev {self._cable} nodad"
+        )
+        self.shell(
+            f"ip address add {self.address}/64 dev eth0 nodad\n"
+            f"ip route add fd09::/16 via {network_part}:1"
+        )
+
     def run(self, words, in_terminal=True):
         """Starts a command, which may begin with variables. Returns the machine."""
         self._router.shell(f"ip link set {self._cable} up")
@@ -137,7 +164,7 @@ class Machine(network.Machine):
         """Waits until the messages say that each other machine has joined, and is still there."""
 
         def has_joined(machine):
-            events = re.findall(f"the machine at {machine.endpoint} (.*)", self.output())
+            events = re.findall(f"the machine at {re.escape(machine.endpoint)} (.*)", self.output())
             return machine is self or 2 * events.count("has joined") > len(events)
 
         names = [machine.endpoint for machine in machines]

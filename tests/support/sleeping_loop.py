@@ -53,7 +53,8 @@ def _train(steps, elements, seconds, hurry_file):
 
     noise, weights = _noise(elements), np.zeros(elements, np.float32)
     state = {"weights": weights}
-    loop = gradfold.ElasticLoop(None, JOB, state, weights, MICROBATCHES, reduction="sum")
+    job = os.environ.get("GRADFOLD_JOB", JOB)
+    loop = gradfold.ElasticLoop(None, job, state, weights, MICROBATCHES, reduction="sum")
     for step in loop.steps(steps):
         for index in loop.microbatches():
             if not os.path.exists(hurry_file):

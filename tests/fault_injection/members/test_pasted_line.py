@@ -2,7 +2,6 @@
 
 import re
 import shlex
-import shutil
 import signal
 from pathlib import Path
 
@@ -144,20 +143,6 @@ def test_a_stale_machine_and_a_late_one_take_the_result_from_the_folder(cluster,
     assert not first.step_times() and not late.step_times()
 
 
-def test_the_line_of_a_replaced_job_gets_one_sentence(cluster):
-    first, second = cluster.start(add(cluster, 2))
-    second.train(3).kill()
-    first.kill()
-    shutil.rmtree(first.folder / ".local/state/gradfold-workers")  # a new run, with the same key
-    first.run(first.words).train()
-    expect_refusal(second.run(second.words))
-
-    first.kill()
-    first.erase_disk()  # a new key
-    first.run(first.words).train()
-    expect_refusal(cluster.add().run(second.words))
-
-
 @pytest.mark.parametrize("count", [1, 2])
 def test_old_disks_do_not_give_their_training_to_a_new_job_that_still_loads(cluster, count):
     old_machines, new = cluster.start(add(cluster, count)), cluster.add()
@@ -186,16 +171,6 @@ def test_the_last_machine_continues_beside_an_empty_disk_at_an_address_of_its_li
     first.erase_disk()
     first.run(line).wait_for(WAITS)
     cluster.expect_oracle([second.run(second.words), first.train()])
-
-
-def test_a_machine_without_a_checkpoint_cannot_continue_alone(cluster):
-    first, second = cluster.start(add(cluster, 2))
-    second.train(3).signal_all(signal.SIGSTOP)
-    first.kill()
-    second.kill()
-    second.run(second.words).wait_for(f"{WAITS}.*has no checkpoint")
-    second.kill()
-    expect_refusal(second.run(with_options(second.words, "--continue-alone")))
 
 
 def test_a_machine_that_is_cut_off_says_so_and_meets_the_others_again(cluster):

@@ -1,4 +1,4 @@
-# Tests server/main.c, default_state.c.
+# Tests server/main.c, default_state.c, thread_pool.c.
 """The server process: start, stop, listeners, and limits of connections and descriptors."""
 
 import contextlib
@@ -16,7 +16,7 @@ import unittest
 
 import wire
 from case import push_message, tensor
-from server import Server, binary, wait_until
+from server import Server, binary, has_sanitizer, wait_until
 from wire import F32, OK, UNAVAILABLE, node
 
 LONG = int(wire.DEADLINE * 1000)
@@ -66,6 +66,32 @@ class DefaultState(unittest.TestCase):
             self.assertEqual(conn.call("delete_job", job="a").code, OK)
             self.assertEqual(conn.call("delete_job", job="b", when_needed=True).code, OK)
             conn.close()
+
+    def test_a_port_that_is_in_use_for_a_moment_gives_no_server_without_its_state(self):
+        host, _, port = self.listen.rpartition(":")
+        is_over = threading.Event()
+
+        def take_and_free_port():
+            while not is_over.wait(0.001):
+                with contextlib.suppress(OSError), socket.create_server((host, int(port))):
+                    time.sleep(0.001)
+
+        with self.make() as server, contextlib.closing(server.connect()) as conn:
+            self.assertEqual(make_job(conn), OK)
+        rival = threading.Thread(target=take_and_free_port)
+        rival.start()
+        self.addCleanup(rival.join)
+        self.addCleanup(is_over.set)
+        for _ in range(40):
+            try:
+                server = self.make().start()
+            except AssertionError as refusal:
+                self.assertIn("Address already in use", str(refusal))
+                continue
+            with contextlib.closing(server.connect()) as conn:
+                jobs = conn.call("list_jobs").result.jobs
+            server.kill()
+            self.assertEqual(len(jobs), 1)
 
     def test_a_server_without_jobs_keeps_its_id(self):
         ids = set()
@@ -140,6 +166,15 @@ class Stop(unittest.TestCase):
             server.stopping = True
             conn.close()
             server.finish()
+
+    def test_a_pause_does_not_count_as_idle_time(self):
+        with Server("--idle-exit", "3s") as server:
+            server.process.send_signal(signal.SIGSTOP)
+            time.sleep(4)  # the test needs real time to pass
+            server.process.send_signal(signal.SIGCONT)
+            time.sleep(0.2)  # for the timer that is overdue
+            with contextlib.closing(server.connect()) as conn:
+                self.assertEqual(make_job(conn), OK)
 
     def test_waiting_pulls_are_answered_unavailable(self):
         with Server() as server:
@@ -465,6 +500,24 @@ class Limits(unittest.TestCase):
                 return False
 
         wait_until(served, "a new connection is served", seconds=20 * wire.SCALE, pause=0.05)
+
+    def test_all_threads_exist_when_the_server_is_ready(self):
+        def count_threads(folding_threads):
+            with Server("--threads", str(folding_threads)) as server:
+                return len(os.listdir(f"/proc/{server.process.pid}/task"))
+
+        self.assertEqual(count_threads(7) - count_threads(2), 5)
+
+    def test_a_start_without_threads_says_why(self):
+        if has_sanitizer(binary()):  # a sanitizer needs all addresses, so no limit can be set
+            return
+
+        def leave_room_for_few_stacks():
+            resource.setrlimit(resource.RLIMIT_STACK, (8 << 20, 8 << 20))
+            resource.setrlimit(resource.RLIMIT_AS, (256 << 20, 256 << 20))
+
+        with self.assertRaisesRegex(AssertionError, "(?s)ended with 1.*cannot start 64 threads"):
+            Server("--threads", "64", preexec=leave_room_for_few_stacks).start()
 
     def test_descriptors_exhausted(self):
         def few():

@@ -10,10 +10,13 @@ import os
 import shutil
 import subprocess
 import sys
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from harness import BUILD, Restartable
+from server import SCALE
 from test_elastic import Worker, bits, expected
 from test_elastic_leave import NEVER, leave_after
 
@@ -127,6 +130,48 @@ def test_a_job_that_has_ended_stays_ended(folder, finishes):
         late = Worker(client, "job").run(20 if finishes else 6)
         assert (late.seen, bits(late.state)) == ([], expected(6))
         assert gradfold.read_checkpoint(client, "job").step == 6
+
+
+@pytest.mark.parametrize("n_sleepers", [1, 2])
+@pytest.mark.parametrize("finishes_at", [None, 3, 8], ids=lambda step: f"finish at {step}")
+def test_running_workers_load_the_result_of_others(folder, finishes_at, n_sleepers):
+    """The sleepers' arithmetic differs, as on another GPU, so their own result would differ."""
+    has_woken, has_fallen_asleep = threading.Event(), threading.Barrier(n_sleepers + 1)
+
+    def sleep_in_step_5(client):
+        worker = Worker(client, "job", checkpoint_every=NEVER, check_determinism=False)
+        for step in worker.each_step(10):
+            if step == 5:
+                has_fallen_asleep.wait()
+                has_woken.wait()
+                worker.state["w"] += 1
+        return bits(worker.state)
+
+    with machine() as laptop, ThreadPoolExecutor() as pool:
+        sleepers = [pool.submit(sleep_in_step_5, laptop) for _ in range(n_sleepers)]
+        try:
+            has_fallen_asleep.wait(30 * SCALE)
+            with machine() as desktop:
+                other = Worker(desktop, "job").run(finishes_at or 10)
+                if finishes_at:
+                    other.loop.finish()
+        finally:
+            has_woken.set()
+        assert [sleeper.result() for sleeper in sleepers] == [bits(other.state)] * n_sleepers
+    assert bits(other.state) == expected(finishes_at or 10)
+
+
+def test_a_running_worker_replaces_a_damaged_result(folder, caplog):
+    with machine() as laptop:
+        sleeper = Worker(laptop, "job", checkpoint_every=NEVER)
+        for step in sleeper.each_step(10):
+            if step == 5:
+                with machine() as desktop:
+                    Worker(desktop, "job").run(10)
+                content = files(folder)[10].read_bytes()
+                files(folder)[10].write_bytes(content[:-20] + b"?" + content[-19:])
+    assert bits(sleeper.state) == expected(10) and "is skipped" in caplog.text
+    assert first_step() == 10
 
 
 def test_a_result_is_copied_to_a_folder_that_lacks_it(folder):

@@ -23,7 +23,9 @@ from pages import pasted
 from server import wait_until
 
 import gradfold
-from gradfold._cli import worker
+from gradfold._cli import job_directory, worker
+from gradfold._cli.errors import CommandError
+from gradfold._cli.record import Record
 
 # Trains until the file of its first argument exists.
 PRETENDS = """
@@ -189,6 +191,30 @@ def test_the_server_refuses_a_local_client_without_a_token(start, tmp_path):
             variables = network.environment(tmp_path / home)
             result = subprocess.run(["gradfoldctl", *words], cwd=tmp_path, env=variables)
             assert (result.returncode == 0) == (home == "home")
+
+
+def test_the_workers_share_memory_with_their_server(start):
+    command = start("python", "-c", OWN_LOOP.replace("10**6", "1"), GRADFOLD_TRACE="1")
+    assert command.status() == 0
+    assert "with shared memory" in command.output().partition("starting the worker")[2]
+
+
+def test_a_program_with_a_different_job_name_is_refused(start):
+    command = start("python", "-c", OWN_LOOP.replace("chat", "first"))
+    assert command.status() == 1
+    assert re.search("cannot begin job 'first'.*--job chat.*names must be equal", command.output())
+
+
+def test_a_list_of_members_that_cannot_be_rewritten_does_not_stay_valid(tmp_path, monkeypatch):
+    def write_to_full_disk(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    Record(has_joined=True).save(tmp_path)
+    monkeypatch.setattr(job_directory, "write_file", write_to_full_disk)
+    with pytest.raises(OSError, match="No space"):
+        Record(has_joined=True, run=1).save(tmp_path)
+    with pytest.raises(CommandError, match="cannot tell whether its state is current"):
+        Record.load(tmp_path)
 
 
 def test_a_job_continues_after_a_nan_with_the_option_of_the_command(start):

@@ -11,6 +11,10 @@ gradfold_test(test_elastic_sim
 target_include_directories(test_elastic_sim PRIVATE .. ${fold_tests})
 set_source_files_properties(trainer.c PROPERTIES COMPILE_OPTIONS -O3) # vector instructions
 set_tests_properties(test_elastic_sim PROPERTIES TIMEOUT 300)
+# Only these seeds have machines that return with a stale disk. Such a history is short.
+add_test(NAME test_elastic_sim_returns
+    COMMAND test_elastic_sim --from 4 --stride 12 --seeds $<IF:$<CONFIG:Dev>,10,100>)
+set_tests_properties(test_elastic_sim_returns PROPERTIES TIMEOUT 300)
 if(CMAKE_C_FLAGS MATCHES "--coverage")
     target_compile_definitions(test_elastic_sim PRIVATE WITH_COVERAGE)
 endif()

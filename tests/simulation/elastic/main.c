@@ -15,12 +15,13 @@ enum {
 };
 
 static const char usage[] =
-    "usage: test_elastic_sim [--seeds N] [--from N] [--seed N] [--keep-going]\n"
+    "usage: test_elastic_sim [--seeds N] [--from N] [--stride N] [--seed N] [--keep-going]\n"
     "\n"
     "Plays random histories of workers and servers. Prints the seed of a history that fails.\n"
     "\n"
     "  --seeds N      number of histories (default 30)\n"
     "  --from N       first seed (default 1)\n"
+    "  --stride N     distance between the seeds (default 1)\n"
     "  --seed N       play only the history of this seed, without fork(), and print its story\n"
     "  --keep-going   do not stop at the first failure\n";
 
@@ -41,18 +42,19 @@ static bool passes(uint64_t seed)
 
 int main(int argc, char **argv)
 {
-    static const struct option options[] = {{"seeds", required_argument, NULL, 'n'},
-                                            {"from", required_argument, NULL, 'f'},
-                                            {"seed", required_argument, NULL, 's'},
-                                            {"keep-going", no_argument, NULL, 'k'},
-                                            {NULL, 0, NULL, 0}};
-    uint64_t seeds = USUAL_SEEDS, from = 1, played = 0, failed = 0;
+    static const struct option options[] = {
+        {"seeds", required_argument, NULL, 'n'},  {"from", required_argument, NULL, 'f'},
+        {"stride", required_argument, NULL, 'd'}, {"seed", required_argument, NULL, 's'},
+        {"keep-going", no_argument, NULL, 'k'},   {NULL, 0, NULL, 0}};
+    uint64_t seeds = USUAL_SEEDS, from = 1, stride = 1, played = 0, failed = 0;
     bool keeps_going = false;
     for (int option; (option = getopt_long(argc, argv, "", options, NULL)) != -1;) {
         if (option == 'n') {
             seeds = strtoull(optarg, NULL, 10);
         } else if (option == 'f') {
             from = strtoull(optarg, NULL, 10);
+        } else if (option == 'd') {
+            stride = strtoull(optarg, NULL, 10);
         } else if (option == 's') {
             chronicle_play(strtoull(optarg, NULL, 10), true);
         } else if (option == 'k') {
@@ -63,7 +65,7 @@ int main(int argc, char **argv)
         }
     }
     while (played < seeds && (failed == 0 || keeps_going))
-        failed += !passes(from + played++);
+        failed += !passes(from + stride * played++);
     printf("%" PRIu64 " passed, %" PRIu64 " failed\n", played - failed, failed);
     return failed > 0;
 }

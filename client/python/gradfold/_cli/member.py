@@ -157,7 +157,6 @@ class Member(Presence):
         self._address_check_time = time.monotonic() + _ADDRESS_CHECK_SECONDS
         self._has_warned_of_disk = False
         self._stages: dict[str, int] = {}
-        self._checkpoint_step: int | None = None
         self._has_result = False
         self._wait_reason = self._logged_wait_reason = ""
         self._wait_reason_time = time.monotonic()
@@ -199,8 +198,6 @@ class Member(Presence):
         text = super()._explain(failure)
         if not isinstance(failure, errors.Conflict):
             return text
-        if self._checkpoint_step is not None:
-            text += f", which has saved step {self._checkpoint_step}"
         return (
             f"{text}. To discard this machine's training, run `gradfoldctl delete {self._job}` "
             "here, and then this command again"
@@ -230,7 +227,6 @@ class Member(Presence):
         has_joined = status.stage != lib.GF_STAGE_WAITING
         self.detours = to_str(status.detours)
         self.is_deleted = bool(status.is_deleted)
-        self._checkpoint_step = status.checkpoint_step if status.has_checkpoint else None
         self._has_result = bool(status.has_result)
         self._update_record(status, others)
         if has_joined:

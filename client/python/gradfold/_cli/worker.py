@@ -118,10 +118,6 @@ def _count(text: str) -> int:
     return int(text)
 
 
-def _folder(text: str) -> str:
-    return text if folder.is_url(text) else os.path.abspath(text)
-
-
 def _parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = Parser(
         prog="gradfold worker",
@@ -169,7 +165,7 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "--checkpoint-dir",
         default=os.environ.get(env.CHECKPOINT_DIR) or None,
-        type=_folder,
+        type=folder.absolute,
         metavar="URL",
         help="bucket such as s3://bucket/jobs, or existing shared directory, from which the job "
         f"resumes after the loss of all machines [environment: {env.CHECKPOINT_DIR}]",
@@ -418,7 +414,7 @@ def _job_directory(args: argparse.Namespace) -> JobDirectory:
     """A default that is not on a local disk becomes the checkpoint folder."""
     if args.state_dir:
         directory: Path = args.state_dir.absolute()
-        shared = (args.checkpoint_dir or "").removeprefix("file://")
+        shared = args.checkpoint_dir
         if shared and directory.resolve().is_relative_to(Path(shared).resolve()):
             raise CommandError(
                 "cannot use a --state-dir within the checkpoint folder: it has the job's secret",
