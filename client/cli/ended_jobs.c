@@ -149,6 +149,15 @@ enum exit_status ended_job_start_server(const struct job_directory *directory)
     return await_server(directory, process);
 }
 
+void ended_job_print_note(const struct job_directory *directory)
+{
+    const bool is_member = has_file(directory->path, MEMBERS_FILE);
+    print_failure(STATUS_DONE,
+                  "`gradfold worker` has ended, so job '%s' is shown as it was last saved on this "
+                  "machine%s",
+                  directory->job, is_member ? ". Other members may have continued" : "");
+}
+
 /* -- Deletion -- */
 
 static void print_other_members(const struct job_directory *directory)
@@ -197,5 +206,7 @@ enum exit_status job_directory_forget(const struct job_directory *directory, boo
         print_other_members(directory);
     for (size_t i = 0; i < sizeof files / sizeof *files && status == STATUS_DONE; i++)
         status = remove_file(files[i][0], files[i][1]);
+    if (status == STATUS_DONE) /* without its key, a server that is still running cannot be asked */
+        unlink(directory->link);
     return status;
 }

@@ -14,6 +14,9 @@ bool ended_job_is_erased(const struct job_directory *directory);
 /* Prints its error. */
 enum exit_status ended_job_start_server(const struct job_directory *directory);
 
+/* Tells the user on standard error that the job's state is not a live one. */
+void ended_job_print_note(const struct job_directory *directory);
+
 /* Removes the job's secret, its key and its list of members, so that the next training of that name
  * gets a new secret. Names the members that may still hold copies, unless is_quiet. */
 enum exit_status job_directory_forget(const struct job_directory *directory, bool is_quiet);

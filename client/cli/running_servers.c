@@ -103,8 +103,9 @@ static bool read_link(struct job_link *link, const char *folder, const char *nam
         return false;
     snprintf(directory->job, sizeof directory->job, "%.*s", (int)(port - job), job);
     link->admin_port = strtoul(port + 1, NULL, 10);
-    snprintf(path, sizeof path, "%s/%s", folder, name);
-    if (lstat(path, &status) != 0 || realpath(path, directory->path) == NULL)
+    if (snprintf(directory->link, PATH_MAX, "%s/%s", folder, name) >= PATH_MAX)
+        return false;
+    if (lstat(directory->link, &status) != 0 || realpath(directory->link, directory->path) == NULL)
         return false;
     link->made = status.st_mtim;
     snprintf(path, sizeof path, "%s/server", directory->path);

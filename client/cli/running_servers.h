@@ -19,6 +19,7 @@ struct job_directory {
     char job[NAME_MAX + 1];
     char path[PATH_MAX];        /* has the secret and the list of members */
     char server_path[PATH_MAX]; /* has the server's state, key and ports; usually equals `path` */
+    char link[PATH_MAX];        /* that leads to `path`; "": there is none */
     bool is_home_remote;        /* so the server's directory is in $TMPDIR */
 };
 

@@ -9,6 +9,7 @@ import mounts
 import network
 import pytest
 import test_worker_command
+from pages import pasted
 from test_worker_command import OWN_LOOP
 
 start = test_worker_command.start
@@ -49,8 +50,10 @@ def test_status_export_and_delete_find_a_finished_job(start, ctl, tmp_path, opti
     for words in ["status", "--json"], ["status", "--json", "chat"]:
         (job,) = json.loads(ctl(*words).stdout)["jobs"]
         assert (job["name"], job["state"]) == ("chat", "finished")
-    assert "after 3 steps" in ctl("export", "chat", "chat.safetensors").stdout
-    assert ctl("delete", "chat").stdout == "job chat is deleted\n"
+    guide = pasted("docs/machines.md", "gradfoldctl delete chat")
+    status, export, delete = (ctl(*line.split()[1:]) for line in guide.splitlines())
+    assert "`gradfold worker` has ended" in status.stderr
+    assert "after 3 steps" in export.stdout and delete.stdout == "job chat is deleted\n"
     assert not secrets_in(tmp_path / "home") and not list(tmp_path.rglob("root.token"))
     assert ctl("export", "chat", "again.safetensors").returncode != 0
 

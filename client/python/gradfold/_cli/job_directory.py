@@ -1,12 +1,12 @@
 """The directory in which `gradfold worker` keeps a job on this machine.
 
-    secret             see job_secret.py
+    secret, secrets.*  see job_secret.py
     members.json       see record.py
     state/, server.*   the server's state, lock, ports and log: see worker_server.py
     identity/          the server's key, which follows from the secret
 
 The server needs a local disk. If the home is remote, the server's files are in $TMPDIR, and the
-link `server` leads there. The first two files stay in the home, because a reboot erases $TMPDIR.
+link `server` leads there. The secret and the members stay in the home: a reboot erases $TMPDIR.
 
 A link in ~/.local/state/gradfold/running leads to the directory. By that link, gradfoldctl finds
 the job, its server and its root token.

@@ -22,6 +22,7 @@ from gradfold._util import env, programs
 
 _CHARACTERS_MIN = 32
 _FILE = "secret"
+_HISTORY_FILE = "secrets.sha256"  # has a hash of each secret that was stored, and is never removed
 
 
 def take_from_environment() -> str | None:
@@ -43,9 +44,29 @@ def stored(directory: Path) -> str | None:
         return None
 
 
+def _history(directory: Path) -> list[str]:
+    try:
+        return (directory / _HISTORY_FILE).read_text("utf-8").split()
+    except FileNotFoundError:
+        return []
+
+
 def store(directory: Path, secret: str) -> None:
-    if stored(directory) != secret:
-        job_directory.write_file(directory / _FILE, f"{secret}\n")
+    if stored(directory) == secret:
+        return
+    hashes = [*_history(directory), hash_with(secret, "history")]
+    job_directory.write_file(directory / _HISTORY_FILE, "\n".join(hashes) + "\n")
+    job_directory.write_file(directory / _FILE, f"{secret}\n")
+
+
+def check_is_not_replaced(directory: Path, secret: str) -> None:
+    """Raises CommandError. A server with the old key would offer the present job to its holders."""
+    is_other = stored(directory) not in (None, secret)
+    if is_other and hash_with(secret, "history") in _history(directory):
+        raise CommandError(
+            f"cannot use this {env.SECRET}: the job on this machine has got a newer secret since. "
+            "Use the newer join command, which `gradfold line` prints"
+        )
 
 
 def forget_job(directory: Path) -> None:
@@ -58,7 +79,7 @@ def stored_or_new(directory: Path) -> str:
     """Returns the secret for a first command that was given none."""
     record = Record.load(directory)
     # The secret is that of another machine's job, and this command will begin a different one.
-    if record.join_command and not record.run:
+    if record.join_commands and not record.run:
         forget_job(directory)
     secret = stored(directory) or secrets.token_hex(32)
     store(directory, secret)

@@ -21,6 +21,7 @@ from gradfold._client.ffi import CData, Struct, ffi, lib, to_str
 logger = logging.getLogger(__name__)
 
 _SILENT_WAIT_SECONDS = 2.0  # most members meet sooner, and need no message
+_FOLDER_SECONDS = 7.0  # by then, a machine with a shared checkpoint folder has continued by itself
 _ADDRESS_CHECK_SECONDS = 1.0
 _ASK_SECONDS = 5.0
 
@@ -125,7 +126,7 @@ class Member(Presence):
         local_address: Where this machine reaches its own server.
         listen_address: Where that server listens for other machines.
         named_members: The addresses of a join command, or None on the first machine.
-        join_command: The hash of those addresses and the secret, as in the record.
+        join_command: The hash of those addresses and the secret; "" on the first machine.
         record: With the address, the words, and what the disk remembers.
         arguments: Further fields of gf_member_args.
 
@@ -160,6 +161,7 @@ class Member(Presence):
         self._has_result = False
         self._wait_reason = self._logged_wait_reason = ""
         self._wait_reason_time = time.monotonic()
+        self._quiet_time = time.monotonic() + (_FOLDER_SECONDS if arguments["folder"] else 0)
         self._has_joined = threading.Event()
         self._may_start = threading.Event()
         record.save(directory)  # for `gradfold line`
@@ -173,7 +175,7 @@ class Member(Presence):
             has_joined_before=record.has_joined,
             known=ffi.new("gf_member_info[]", known),
             n_known=len(known),
-            is_join_command_new=bool(named_members) and join_command != record.join_command,
+            is_join_command_new=bool(named_members) and join_command not in record.join_commands,
             **arguments,
         )
 
@@ -241,19 +243,15 @@ class Member(Presence):
     def _update_record(self, status: CData, others: list[CData]) -> None:
         """What a waiting machine hears may be about a different job, so it is not remembered."""
         record = self.record
+        if not status.run:  # nothing on the disk belongs to an earlier command
+            record = dataclasses.replace(record, join_commands=[], has_joined=False)
+        is_confirmed = self._join_command and not status.is_join_command_new
+        if is_confirmed and self._join_command not in record.join_commands:
+            join_commands = [*record.join_commands, self._join_command]
+            record = dataclasses.replace(record, join_commands=join_commands)
         if status.stage != lib.GF_STAGE_WAITING:
-            record = dataclasses.replace(
-                record,
-                join_command=self._join_command,
-                has_joined=True,
-                run=status.run,
-                others=[_other_of(other) for other in others],
-            )
-        elif self._named_members and not status.is_join_command_new:
-            has_joined = record.has_joined and record.join_command == self._join_command
-            record = dataclasses.replace(
-                record, join_command=self._join_command, has_joined=has_joined
-            )
+            known = [_other_of(other) for other in others]
+            record = dataclasses.replace(record, has_joined=True, run=status.run, others=known)
         self.record = record
         if record == self._saved:
             return
@@ -270,7 +268,8 @@ class Member(Presence):
         if reason != self._wait_reason:
             self._wait_reason = reason
             self._wait_reason_time = time.monotonic()
-        has_lasted = time.monotonic() > self._wait_reason_time + _SILENT_WAIT_SECONDS
+        now = time.monotonic()
+        has_lasted = now > max(self._wait_reason_time + _SILENT_WAIT_SECONDS, self._quiet_time)
         if reason and has_lasted and reason != self._logged_wait_reason:
             logger.warning("waiting for a member of job '%s': %s", self._job, reason)
             self._logged_wait_reason = reason
@@ -319,8 +318,9 @@ class Member(Presence):
                 "If the others are lost, add --continue-alone"
             )
         return (
-            f"{who} may have continued. This machine has no checkpoint. If only workers with a "
-            "token still have the model, add --continue-alone to give them a server"
+            f"{who} may have continued. This machine's server has no checkpoint. If the others "
+            "are lost, but a checkpoint folder or workers with a token still have the model, add "
+            "--continue-alone"
         )
 
     def _log_changes(self, others: list[CData]) -> None:

@@ -38,8 +38,8 @@ class Record:
         has_address: False if the machine has no address at which its server listens.
         listen: The value of --listen for further machines.
         words: The options and the command that all machines need.
-        join_command: A hash of the addresses and the secret with which the disk has got its state.
-            "": the state is that of a first command.
+        join_commands: A hash of the addresses and the secret of each join command that is known to
+            belong to the job on this disk.
         has_joined: The machine was a member, so `others` has the members of its last step.
         run: The id of the last training that the machine's server has had; 0: there was none.
     """
@@ -49,7 +49,7 @@ class Record:
     has_address: bool = False
     listen: str = ""
     words: list[str] = field(default_factory=list)
-    join_command: str = ""
+    join_commands: list[str] = field(default_factory=list)
     has_joined: bool = False
     run: int = 0
     others: list[OtherMember] = field(default_factory=list)

@@ -578,7 +578,10 @@ def _train_as_member(
         _check_server(args.job, server)
 
     own.wait_until_start(check_before_start)
-    return _train_with_server(args, server, own, check_member, own.detours)
+    status = _train_with_server(args, server, own, check_member, own.detours)
+    if status == 0:  # a machine that has only loaded the result has not joined
+        job_secret.store(directory, server.secret)
+    return status
 
 
 def _run_with_server(args: argparse.Namespace, given_secret: str | None) -> int:
@@ -590,6 +593,8 @@ def _run_with_server(args: argparse.Namespace, given_secret: str | None) -> int:
         )
     _forget_credentials()
     directory = _job_directory(args)
+    if given_secret:
+        job_secret.check_is_not_replaced(directory.path, given_secret)
     listen = args.listen and own_address.usable_listen_option(args.listen)
     server = JobServer(directory, args.job, given_secret, listen)
     action = "started a server" if server.is_own else "using the running server"
@@ -634,8 +639,9 @@ def _leave_server(server: JobServer, presence: Presence, seconds: float | None) 
         elif presence.has_joined:
             presence.note_end_of_workers()  # the other machines hear of that until the server ends
             server.wait(seconds)
-        else:
-            server.stop()
+        else:  # a second command of this machine may still use the server
+            presence.close()
+            server.wait(seconds)
 
 
 def main(argv: Sequence[str]) -> int:

@@ -113,12 +113,6 @@ class JobServer:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(seconds)
 
-    def stop(self) -> None:
-        """Stops a server that this command has started, and that nobody has used."""
-        if self._process:
-            self._process.send_signal(signal.SIGINT)
-            self._process.wait()
-
     def disconnect(self) -> None:
         """Closes the connection that has kept the server from stopping since its start."""
         self._client.close()
