@@ -10,7 +10,7 @@ import pytest
 import test_stale_machines
 from members import Cluster, expect_status_0
 from sleeping_loop import JOB
-from test_stale_machines import WAITS, expect_no_training, finish_on
+from test_stale_machines import WAITS, expect_no_training
 
 pytestmark = pytest.mark.slow
 
@@ -49,7 +49,9 @@ def test_a_replaced_secret_does_not_come_back(cluster, is_finished):
     join_command = [*first.printed_line()[:-3], *cluster.program]
     if is_finished:
         first.result()
-        finish_on(cluster, second.run(join_command))
+        cluster.expect_oracle([second.run(join_command)])
+        first.kill()
+        expect_status_0([second])
     else:
         second.run(join_command).train().kill()
     assert second.run(old_join_command).status() == 1
