@@ -58,6 +58,15 @@ def test_a_replaced_secret_does_not_come_back(cluster, is_finished):
     assert "newer secret" in second.output() and "started a server" not in second.output()
 
 
+def test_a_wrong_secret_of_a_machine_that_waits_replaces_nothing(cluster):
+    first, second = cluster.start([cluster.add(), cluster.add()])
+    join_command = second.words
+    second.kill()
+    second.run([f"GRADFOLD_SECRET={'7' * 32}", *cluster.first_command()]).wait_for(WAITS)
+    second.kill()
+    cluster.expect_oracle([first, second.run(join_command).train()])
+
+
 def test_a_job_that_is_deleted_on_one_member_ends_its_secret_on_all(cluster):
     first, second = cluster.start([cluster.add(), cluster.add()])
     second.shell(f"gradfoldctl delete {JOB}")

@@ -65,7 +65,8 @@ def check_is_not_replaced(directory: Path, secret: str) -> None:
     if is_other and hash_with(secret, "history") in _history(directory):
         raise CommandError(
             f"cannot use this {env.SECRET}: the job on this machine has got a newer secret since. "
-            "Use the newer join command, which `gradfold line` prints"
+            "Use the newer join command, which `gradfold line` prints. If the newer secret was a "
+            f"mistake, remove '{directory / _FILE}'"
         )
 
 

@@ -183,6 +183,12 @@ class Member(Presence):
     def has_joined(self) -> bool:
         return self._has_joined.is_set()
 
+    @property
+    def has_state_of_join_command(self) -> bool:
+        """True if the disk has a state of the join command's job, such as its result."""
+        record = self.record
+        return record.run != 0 and self._join_command in record.join_commands
+
     def wait_until_start(self, check: Callable[[], None]) -> None:
         """Returns when workers may start. Calls `check` regularly, and once more at the end."""
         while not self._may_start.wait(0.05):
@@ -249,6 +255,8 @@ class Member(Presence):
         if is_confirmed and self._join_command not in record.join_commands:
             join_commands = [*record.join_commands, self._join_command]
             record = dataclasses.replace(record, join_commands=join_commands)
+        if is_confirmed and status.has_result:
+            record = dataclasses.replace(record, run=status.run)
         if status.stage != lib.GF_STAGE_WAITING:
             known = [_other_of(other) for other in others]
             record = dataclasses.replace(record, has_joined=True, run=status.run, others=known)

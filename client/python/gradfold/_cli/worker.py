@@ -524,8 +524,16 @@ class _JoinCommandOffer:
         self._secret = secret
         self._offered: tuple[str, bool] | None = None
 
+    def _is_secret_of_job(self) -> bool:
+        """A given secret may be wrong, and must then not replace the one on the disk."""
+        if self._own.has_joined:
+            return True
+        if self._args.server:
+            return self._own.has_state_of_join_command
+        return job_secret.stored(self._directory) in (None, self._secret)
+
     def update(self) -> None:
-        if self._args.server and not self._own.has_joined:  # the pasted secret may be wrong
+        if self._offered is None and not self._is_secret_of_job():
             return
         record = self._own.record
         if self._offered == (record.address, record.has_address):
@@ -579,7 +587,7 @@ def _train_as_member(
 
     own.wait_until_start(check_before_start)
     status = _train_with_server(args, server, own, check_member, own.detours)
-    if status == 0:  # a machine that has only loaded the result has not joined
+    if status == 0:  # the workers may have loaded the result since the last check
         job_secret.store(directory, server.secret)
     return status
 
