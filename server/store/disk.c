@@ -2,6 +2,7 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/stat.h>
@@ -15,6 +16,7 @@ struct disk {
     int folder;
     bool lazy;
     int files[DISK_FILES]; /* -1: does not exist */
+    pthread_mutex_t cached_write;
 };
 
 static int open_file(struct disk *d, enum disk_file file, int flags)
@@ -30,6 +32,7 @@ int disk_open(int folder, bool lazy, struct disk **disk)
     if (d == NULL)
         return ENOMEM;
     *d = (struct disk){.folder = folder, .lazy = lazy, .files = {-1, -1, -1}};
+    pthread_mutex_init(&d->cached_write, NULL);
     int error = open_file(d, DISK_LOG, 0);
     if (error == 0 || error == ENOENT)
         error = open_file(d, DISK_TENSORS, O_CREAT | (lazy ? 0 : O_DIRECT));
@@ -44,9 +47,12 @@ int disk_open(int folder, bool lazy, struct disk **disk)
 
 void disk_close(struct disk *d)
 {
-    for (size_t i = 0; d != NULL && i < DISK_FILES; i++)
+    if (d == NULL)
+        return;
+    for (size_t i = 0; i < DISK_FILES; i++)
         if (d->files[i] >= 0)
             close(d->files[i]);
+    pthread_mutex_destroy(&d->cached_write);
     free(d);
 }
 
@@ -95,7 +101,15 @@ int disk_read(struct disk *d, enum disk_file file, uint64_t at, void *to, uint64
 
 int disk_write(struct disk *d, enum disk_file file, uint64_t at, const void *from, uint64_t bytes)
 {
-    return transfer(d->files[file], true, at, (char *)from, bytes);
+    /* Linux lets one thread at a time write to a file's page cache. The others would spin in the
+     * kernel meanwhile, and so take CPU time from the workers. Here they sleep. */
+    const bool takes_turns = d->lazy && file == DISK_TENSORS;
+    if (takes_turns)
+        pthread_mutex_lock(&d->cached_write);
+    const int error = transfer(d->files[file], true, at, (char *)from, bytes);
+    if (takes_turns)
+        pthread_mutex_unlock(&d->cached_write);
+    return error;
 }
 
 int disk_sync(struct disk *d, enum disk_file file)
