@@ -24,6 +24,7 @@ from gradfold._client.ffi import ROUND_STATES, CData, Struct, address_of, ffi, l
 from gradfold._client.guard import Guard, Owned
 from gradfold._client.job import Job, Node, Part
 from gradfold._client.operation import Operation, Result, Submission
+from gradfold._client.sum_memory import SparesOfClient
 from gradfold._client.sum_types import SumTypes
 from gradfold._client.transfer import NO_SCALARS, Pull, PullResult, Push, PushResult, Scalars
 from gradfold._client.trees import Structure, Tree
@@ -203,6 +204,7 @@ class Client:
         self.address = address
         self._jobs: dict[Part, Job] = {}
         self._layouts = transfer.Layouts()
+        self._spares = SparesOfClient()
         self._sum_types = collections.defaultdict[Part, SumTypes](SumTypes)
         strings = {"name": name, "token": token, "ca_file": ca, "cert_file": cert, "key_file": key}
         slot = ffi.new("gf_client **")
@@ -256,12 +258,14 @@ class Client:
         Raises:
             Error: A push whose operation the program has dropped has failed. The client is closed.
         """
+        self._spares.forget()
         self._pushes.close(may_raise=True)
 
     def __enter__(self) -> "Client":
         return self
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        self._spares.forget()
         self._pushes.close(may_raise=error_type is None)
 
     def __del__(self) -> None:
@@ -478,6 +482,7 @@ class Client:
             if target in (part, part.job):
                 self._jobs.pop(part, None)
                 self._sum_types.pop(part, None)
+        self._spares.forget(target if isinstance(target, str) else target.job)
         place = _place(target)
         self._call(lib.gf_job_delete, *place, timeout=timeout)
 
@@ -493,6 +498,7 @@ class Client:
             timeout: Seconds until DeadlineExceeded is raised. By default, the client's
                 `call_timeout`.
         """
+        self._spares.forget(name)
         self._call(lib.gf_job_end, name.encode(), timeout=timeout)
 
     def jobs(self, timeout: float | None = None) -> list[str]:
@@ -631,7 +637,10 @@ class Client:
                 and ids, for a dict of new arrays. Or None for new arrays of all nodes: in the
                 structure that `create_job()` got, or else by their names. A new array has the
                 type that this client has last pushed to its node, or has given to `create_job()`.
-                Otherwise it is a NumPy array, for "bf16" of uint16 with the bits.
+                Otherwise it is a NumPy array, for "bf16" of uint16 with the bits. A later pull
+                reuses its memory only after the program has dropped the array and all its views.
+                For that, the client keeps the memory of up to one dropped sum for each node, until
+                `delete_job()`, `end_job()` or `close()`.
             wait: False raises DeadlineExceeded at once if the sums are not complete.
             timeout: Seconds until DeadlineExceeded is raised. By default, the client's
                 `call_timeout`.
@@ -972,4 +981,5 @@ class Client:
                 targets, structure = transfer.flatten_into(into)
             job_id, layout = known.job_id, self._layouts.get(known, structure)
         libraries = self._sum_types[known.part].libraries
-        return Pull(place, job_id, layout, targets, libraries, round, wait, view, timeout)
+        spares = self._spares.get(known.part)
+        return Pull(place, job_id, layout, targets, spares, libraries, round, wait, view, timeout)

@@ -10,8 +10,8 @@ A model has hundreds of arrays, and pushes the same structure in each round. So 
 import functools
 import itertools
 import operator
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,12 +19,13 @@ import numpy as np
 from gradfold import errors
 from gradfold._client import arrays, sum_types, trees
 from gradfold._client.arrays import Array, JobAndPart, milliseconds, unsigned
-from gradfold._client.dtypes import NUMPY, QUANTIZED
+from gradfold._client.dtypes import QUANTIZED
 from gradfold._client.ffi import CODES, ROUND_STATES, CData, Struct, address_of, ffi, lib, to_str
 from gradfold._client.guard import Guard, Owned
 from gradfold._client.job import Job, Node
 from gradfold._client.leaves import LeafType, any_to_numpy, is_instance
 from gradfold._client.quantization import Quantized
+from gradfold._client.sum_memory import Spares, SumMaker
 from gradfold._client.sum_types import Libraries
 from gradfold._client.trees import Structure, Tree
 
@@ -36,11 +37,14 @@ _CACHED_LEAVES_MAX = 2**16  # the number of leaves in all cached layouts of a cl
 _KEY_TYPES = (str, int, np.integer)
 _ONLY_NUMPY = {np.ndarray}
 _POINTERS = ffi.typeof("void *[]")
+_ADDRESSES = ffi.typeof("uintptr_t[]")
 _POINTER_BYTES = ffi.sizeof("void *")
 _COUNT_BYTES = ffi.sizeof("uint32_t")
 _PUSH_ARGS_BYTES = ffi.sizeof("gf_push_args")
 _PULL_ARGS_BYTES = ffi.sizeof("gf_pull_args")
-_shape_and_dtype = operator.attrgetter("shape", "dtype")
+_BUFFERS_AT_ONCE = 256  # 700 new objects that are alive at once start the garbage collector
+_shape_of = operator.attrgetter("shape")
+_dtype_of = operator.attrgetter("dtype")
 
 
 @dataclass(frozen=True)
@@ -67,15 +71,26 @@ class PullResult:
         state: State of the round: "open", "closing" or "closed".
         arrays: A tree with an array or a `Quantized` for each node. `Client.pull()` describes its
             structure.
-        contributions: The number of arrays in each sum, in the same structure.
-        weights: The sum of the weights of these arrays, in the same structure.
     """
 
     round: int
     state: str
     arrays: Tree
-    contributions: Tree
-    weights: Tree
+    # Few programs read the counts, so their trees are made only on demand.
+    _structure: Structure = field(repr=False)
+    _counts: bytes = field(repr=False)  # the contributions of all nodes, and then their weights
+
+    @functools.cached_property
+    def contributions(self) -> Tree:
+        """The number of arrays in each sum, in the structure of `arrays`."""
+        counts = memoryview(self._counts).cast("I")
+        return trees.unflatten(self._structure, counts[: len(counts) // 2].tolist())
+
+    @functools.cached_property
+    def weights(self) -> Tree:
+        """The sum of the weights of the arrays in each sum, in the structure of `arrays`."""
+        counts = memoryview(self._counts).cast("I")
+        return trees.unflatten(self._structure, counts[len(counts) // 2 :].tolist())
 
     def __getitem__(self, key: Any) -> Any:
         return self.arrays[key]
@@ -149,18 +164,27 @@ class _Table:
         ffi.memmove(copy, self.entries, self._bytes)
         return copy
 
-    def with_addresses(self, memories: Iterable[Any]) -> CData:
+    def with_memories(self, memories: Iterable[Any]) -> CData:
         """Returns a copy whose entries point to the memories. The caller must keep the memories."""
-        addresses = ffi.new(_POINTERS, list(map(ffi.from_buffer, memories)))
+        count = len(self.entries)
+        addresses = ffi.new(_POINTERS, count)
+        buffers = map(ffi.from_buffer, memories)
+        for first in range(0, count, _BUFFERS_AT_ONCE):
+            end = min(first + _BUFFERS_AT_ONCE, count)
+            addresses[first:end] = itertools.islice(buffers, end - first)
+        return self.with_addresses(addresses)
+
+    def with_addresses(self, addresses: CData) -> CData:
+        """Returns a copy whose entries have the addresses of a C array."""
         copy = self.copy()
         words = memoryview(ffi.buffer(copy)).cast("P")
         words[self._addresses] = memoryview(ffi.buffer(addresses)).cast("P")
         return copy
 
 
-def _field_slice(entry_type: CData, field: str, field_bytes: int) -> slice:
+def _field_slice(entry_type: CData, name: str, field_bytes: int) -> slice:
     """Selects one field of each entry, if the array is seen as items of the field's size."""
-    first = ffi.offsetof(entry_type, field) // field_bytes
+    first = ffi.offsetof(entry_type, name) // field_bytes
     return slice(first, None, ffi.sizeof(entry_type) // field_bytes)
 
 
@@ -168,22 +192,40 @@ _CONTRIBUTIONS = _field_slice("gf_gradient", "contributions", _COUNT_BYTES)
 _WEIGHTS = _field_slice("gf_gradient", "weight", _COUNT_BYTES)
 
 
+class _Kinds(NamedTuple):
+    """What the entries of a push depend on. Each list has an item for each leaf.
+
+    Attributes:
+        leaf_types: None if all leaves are NumPy arrays.
+    """
+
+    shapes: list[tuple[int, ...]]
+    dtypes: list[Any]
+    leaf_types: list[LeafType] | None
+
+    def fit_numpy_arrays(self, leaves: list[Any]) -> bool:
+        """Keeps no object for each leaf, because many would start the garbage collector."""
+        if self.leaf_types is not None or list(map(_dtype_of, leaves)) != self.dtypes:
+            return False
+        return all(map(operator.eq, map(_shape_of, leaves), self.shapes))
+
+
 class _Tensors(NamedTuple):
     """The gf_tensor of each leaf of a push, without the addresses.
 
     Attributes:
-        kinds: The shape and dtype of each leaf for which the entries were made.
+        kinds: Of the leaves for which the entries were made.
         shapes: The memory that the entries point to.
         libraries: The libraries that the leaves come from, which decide the types of the sums.
     """
 
-    kinds: list[tuple[Any, ...]]
+    kinds: _Kinds
     table: _Table
     shapes: list[CData]
     libraries: Libraries
 
 
-_NO_TENSORS = _Tensors([], _Table(ffi.new("gf_tensor[]", 0)), [], {})
+_NO_TENSORS = _Tensors(_Kinds([], [], []), _Table(ffi.new("gf_tensor[]", 0)), [], {})
 
 
 class Layout:
@@ -216,24 +258,27 @@ class Layout:
         """Returns the gf_tensor of each leaf, the memory that they borrow, and their libraries."""
         tensors = self._tensors
         are_numpy = set(map(type, leaves)) == _ONLY_NUMPY
-        if are_numpy:
-            kinds = list(map(_shape_and_dtype, leaves))
-            if kinds == tensors.kinds:
-                try:
-                    entries = tensors.table.with_addresses(leaves)
-                    return entries, (leaves, tensors), tensors.libraries
-                except ValueError:  # an array is not contiguous
-                    pass
+        if are_numpy and tensors.kinds.fit_numpy_arrays(leaves):
+            try:
+                return tensors.table.with_memories(leaves), (leaves, tensors), tensors.libraries
+            except ValueError:  # an array is not contiguous
+                pass
         contributions = list(map(_contribution, leaves, self.nodes))
-        if not are_numpy:
-            kinds = [(array.shape, array.dtype, leaf_type) for array, leaf_type in contributions]
+        if are_numpy:
+            kinds = _Kinds(list(map(_shape_of, leaves)), list(map(_dtype_of, leaves)), None)
+        else:
+            kinds = _Kinds(
+                [array.shape for array, _ in contributions],
+                [array.dtype for array, _ in contributions],
+                [leaf_type for _, leaf_type in contributions],
+            )
         if kinds != tensors.kinds:
             tensors = self._tensors = self._checked_tensors(kinds, contributions)
         memories = [arrays.memory_of(array) for array, _ in contributions]
-        return tensors.table.with_addresses(memories), (memories, tensors), tensors.libraries
+        return tensors.table.with_memories(memories), (memories, tensors), tensors.libraries
 
     def _checked_tensors(
-        self, kinds: list[tuple[Any, ...]], contributions: list[tuple[Array, LeafType]]
+        self, kinds: _Kinds, contributions: list[tuple[Array, LeafType]]
     ) -> _Tensors:
         entries = ffi.new("gf_tensor[]", len(contributions))
         shapes = []
@@ -259,19 +304,19 @@ class Layout:
         return _Table(entries)
 
     @functools.cached_property
-    def _shapes_and_dtypes(self) -> list[tuple[tuple[int, ...], Any]] | None:
-        """The arguments of `numpy.empty()` for each node. None if a node is quantized."""
+    def _sum_maker(self) -> SumMaker | None:
+        """None if a node is quantized."""
         if any(node.dtype in QUANTIZED for node in self.nodes):
             return None
-        return [(node.shape, NUMPY[node.dtype]) for node in self.nodes]
+        return SumMaker(self.ids, self.nodes)
 
-    def new_sums(self) -> tuple[list[Array], CData]:
+    def new_sums(self, spares: Spares) -> tuple[Sequence[Array], CData]:
         """Returns an uninitialized array for each node, and the gf_gradient of each."""
-        if self._shapes_and_dtypes is None:
-            sums = [arrays.empty(node.shape, node.dtype) for node in self.nodes]
-            return sums, self.gradients.with_addresses(map(arrays.memory_of, sums))
-        sums = list(itertools.starmap(np.empty, self._shapes_and_dtypes))
-        return sums, self.gradients.with_addresses(sums)
+        if self._sum_maker is None:
+            fresh = [arrays.empty(node.shape, node.dtype) for node in self.nodes]
+            return fresh, self.gradients.with_memories(map(arrays.memory_of, fresh))
+        sums, addresses = self._sum_maker.make(spares)
+        return sums, self.gradients.with_addresses(ffi.new(_ADDRESSES, addresses))
 
     def check_targets(self, leaves: list[Any]) -> None:
         """Raises unless the library can write the sums of the nodes to the leaves."""
@@ -397,12 +442,10 @@ class Push:
 class Pull:
     """The arguments of one pull, and its arrays. They must exist until it is complete.
 
-    Each sum gets an array of its own. With one allocation for all, a program that keeps one small
-    sum of each round would keep all sums of each round.
-
     Args:
         job_id: The id of the layout's job.
         targets: The program's array for each leaf, or None for new arrays. A view ignores them.
+        spares: Memory for new arrays.
         libraries: Decide the types of new arrays. A node that is missing gets a NumPy array.
     """
 
@@ -412,6 +455,7 @@ class Pull:
         job_id: int,
         layout: Layout,
         targets: list[Any] | None,
+        spares: Spares,
         libraries: Libraries,
         round: int | None,
         wait: bool,
@@ -421,16 +465,16 @@ class Pull:
         if not layout.nodes:
             raise ValueError("cannot pull: no node is given")
         self._layout, self._libraries = layout, libraries
-        self._sums: list[Array]
+        self._sums: Sequence[Array]
         if view:
             self._sums, self._entries = [], layout.gradients.copy()
         elif targets is None:
-            self._sums, self._entries = layout.new_sums()
+            self._sums, self._entries = layout.new_sums(spares)
         else:
             memories = list(map(_memory_of_target, targets))
             layout.check_targets(memories)
             self._sums, self._libraries = targets, {}
-            self._entries = layout.gradients.with_addresses(map(arrays.memory_of, memories))
+            self._entries = layout.gradients.with_memories(map(arrays.memory_of, memories))
         job, part = _job_and_part(place)
         pointer = ffi.new("gf_pull_args *")
         pointer.size = _PULL_ARGS_BYTES
@@ -461,8 +505,8 @@ class Pull:
             result.round,
             ROUND_STATES[result.state],
             trees.unflatten(structure, sums),
-            contributions=trees.unflatten(structure, counts[_CONTRIBUTIONS].tolist()),
-            weights=trees.unflatten(structure, counts[_WEIGHTS].tolist()),
+            structure,
+            counts[_CONTRIBUTIONS].tobytes() + counts[_WEIGHTS].tobytes(),
         )
 
     def result_of(self, handle: CData, guard: Guard) -> PullResult:

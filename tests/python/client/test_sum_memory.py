@@ -1,0 +1,103 @@
+"""A pull reuses the memory of a sum only when the program has dropped all that points into it."""
+
+import concurrent.futures
+import copy
+import pickle
+import weakref
+
+import numpy as np
+import pytest
+
+import gradfold
+
+LARGE, TINY = (100, 50), (2, 3)
+
+
+def gradients_of(value):
+    shapes = {"large": LARGE, "tiny": TINY, "scalar": (), "other tiny": TINY, "other large": LARGE}
+    return {
+        name: np.full(shape, value + place, np.float32)
+        for place, (name, shape) in enumerate(shapes.items())
+    }
+
+
+def sums_of(client, job, round):
+    return client.push_pull(job, round, 0, 0, gradients_of(round))[1].arrays
+
+
+def address_of(array):
+    return array.__array_interface__["data"][0]
+
+
+def as_tensor(array):
+    return pytest.importorskip("torch").from_numpy(array)[1:]
+
+
+HOLDERS = {
+    "array": lambda array: array,
+    "slice": lambda array: array[1:],
+    "view of a view": lambda array: array.T[1:].T,
+    "memoryview": memoryview,
+    "frombuffer": lambda array: np.frombuffer(array, np.float32),
+    "dlpack": np.from_dlpack,
+    "tensor": as_tensor,
+    "deepcopy": copy.deepcopy,
+    "pickle": lambda array: pickle.loads(pickle.dumps(array)),
+}
+
+
+@pytest.mark.parametrize("hold", HOLDERS.values(), ids=HOLDERS)
+def test_what_the_program_holds_is_never_overwritten(client, name, hold):
+    job = client.create_job(name, gradients_of(0), 1)
+    held = {node: hold(array) for node, array in sums_of(client, job, 0).items() if array.ndim}
+    for round in range(1, 4):
+        np.testing.assert_equal(sums_of(client, job, round), gradients_of(round))
+    for node, holder in held.items():
+        assert (np.asarray(holder) == gradients_of(0)[node].flat[0]).all()
+
+
+def test_a_dropped_sum_gives_its_memory_to_the_next_even_if_it_was_changed(client, name):
+    job = client.create_job(name, gradients_of(0), 1)
+    first = sums_of(client, job, 0)["large"]
+    address = address_of(first)
+    first.flags.writeable = False
+    del first
+    competitors = [np.empty(LARGE, np.float32) for _ in range(8)]  # they would get freed memory
+    second = sums_of(client, job, 1)["large"]
+    assert address_of(second) == address
+    assert address not in map(address_of, competitors)
+    assert second.flags.writeable
+
+
+@pytest.mark.parametrize("end", ["close", "delete_job", "end_job"])
+def test_spare_memory_is_freed_with_its_job_or_client(client, name, end):
+    job = client.create_job(name, gradients_of(0), 1)
+    memory = weakref.ref(sums_of(client, job, 0)["large"].base._memory.owner)
+    assert memory() is not None
+    getattr(client, end)(*[] if end == "close" else [name])
+    assert memory() is None
+
+
+def test_a_job_that_is_created_again_can_have_other_shapes(client, address, name):
+    for size in 5000, 9000, 3000:
+        gradients = {"large": np.arange(size, dtype=np.float32)}
+        job = client.create_job(name, gradients, 1)
+        np.testing.assert_equal(client.push_pull(job, 0, 0, 0, gradients)[1].arrays, gradients)
+        with gradfold.connect(address) as other:
+            other.delete_job(name)
+
+
+def test_threads_that_hold_and_drop_sums_do_not_share_memory(client, name):
+    rounds = 4
+    job = client.create_job(name, gradients_of(0), 1, retain_rounds=rounds)
+    for round in range(rounds):
+        sums_of(client, job, round)
+
+    def pull_often(round):
+        for _ in range(100):
+            rows = client.pull(job, round)["large"][1:]
+            client.pull(job, (round + 1) % rounds)
+            assert (rows == round).all()
+
+    with concurrent.futures.ThreadPoolExecutor(rounds) as threads:
+        list(threads.map(pull_often, range(rounds)))
