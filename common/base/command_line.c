@@ -284,10 +284,13 @@ static enum command_line_outcome read_elsewhere(struct command_line *line,
         return COMMAND_LINE_READ;
     if (text != NULL)
         return set_value(line, option, text, option->variable);
+    enum command_line_outcome outcome = COMMAND_LINE_READ;
     if (option->default_text != NULL)
-        return set_value(line, option, option->default_text, NULL);
-    value->number = option->default_number;
-    return COMMAND_LINE_READ;
+        outcome = set_value(line, option, option->default_text, NULL);
+    else
+        value->number = option->default_number;
+    value->is_default = true;
+    return outcome;
 }
 
 enum command_line_outcome command_line_read(struct command_line *line,

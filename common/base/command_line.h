@@ -47,6 +47,7 @@ struct command_line {
         const char *text;   /* NULL: the option has no value */
         const char *source; /* the variable that gave the value; NULL: another source */
         uint64_t number;    /* the count, bytes, milliseconds, index of the word, or 1 for on */
+        bool is_default;    /* neither the command line nor a variable has given a value */
     } values[COMMAND_LINE_OPTIONS_MAX];
     struct option_given {
         const struct command_option *option;

@@ -9,6 +9,8 @@
 
 #include "core/limits.h"
 
+#define FREE_PORT "127.0.0.1:0"
+
 static const char *const level_words[] = {"error", "warn", "info", "debug", NULL};
 static const char *const format_words[] = {"text", "json", NULL};
 static const char *const local_words[] = {"open", "token", NULL};
@@ -18,9 +20,10 @@ const struct command_option options_table[] = {
     {.name = "listen",
      .value = "ADDR:PORT",
      .kind = OPTION_TEXT,
-     .help = "accept workers on this address; port 0 chooses a free port. Repeat the\n"
-             "option, or separate addresses by commas, for up to 16 addresses;\n"
-             "off: only on --unix",
+     .help = "accept workers on this address. Repeat the option, or separate addresses\n"
+             "by commas, for up to 16 addresses; off: only on --unix. Port 0 chooses\n"
+             "a free port. In the first address, it makes a throwaway server: --admin\n"
+             "then defaults to a free port, too, and --state-dir to off",
      .default_text = "127.0.0.1:7433",
      .variable = "GRADFOLDD_LISTEN"},
     {.name = "admin",
@@ -362,12 +365,16 @@ static enum command_line_outcome add_listeners(struct command_line *line, const 
 
 static enum command_line_outcome read_addresses(struct command_line *line, struct server_options *o)
 {
-    const char *admin = command_line_text(line, "admin");
     const char *list;
     for (size_t at = 0; (list = command_line_next(line, "listen", &at)) != NULL;) {
         if (strcmp(list, "off") != 0 && add_listeners(line, list, o) != COMMAND_LINE_READ)
             return COMMAND_LINE_WRONG;
     }
+    /* Any number of throwaway servers can run at once, so they take no fixed port. */
+    const bool is_throwaway = o->n_listen > 0 && ip_address_port(&o->listen[0]) == 0;
+    const char *admin = command_line_text(line, "admin");
+    if (is_throwaway && command_line_value(line, "admin")->is_default)
+        admin = FREE_PORT;
     o->has_admin = !o->is_private && strcmp(admin, "off") != 0;
     o->admin_on_listen = o->has_admin && command_line_on(line, "admin-on-listen");
     o->is_of_member = command_line_on(line, "member");

@@ -37,6 +37,22 @@ static void defaults_are_reachable_only_from_this_machine(void **state)
     assert_string_equal(f.text, "");
 }
 
+static void port_0_frees_the_port_for_http_unless_one_is_given(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_init(&f);
+    assert_int_equal(READ(&f, "--listen=127.0.0.1:0,127.0.0.1:80"), OPTIONS_RUN);
+    assert_string_equal(f.options.admin.text, "127.0.0.1:0");
+    assert_int_equal(READ(&f, "--listen=127.0.0.1:80,127.0.0.1:0"), OPTIONS_RUN);
+    assert_string_equal(f.options.admin.text, "127.0.0.1:7434");
+    assert_int_equal(READ(&f, "--listen=127.0.0.1:0", "--admin", "127.0.0.1:7434"), OPTIONS_RUN);
+    assert_string_equal(f.options.admin.text, "127.0.0.1:7434");
+    f.variables = (const char *const[]){"GRADFOLDD_ADMIN=127.0.0.1:7434", NULL};
+    assert_int_equal(READ(&f, "--listen=127.0.0.1:0"), OPTIONS_RUN);
+    assert_string_equal(f.options.admin.text, "127.0.0.1:7434");
+}
+
 static void defaults_and_bounds_are_those_of_limits_h(void **state)
 {
     (void)state;
@@ -296,6 +312,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(defaults_are_reachable_only_from_this_machine),
+        cmocka_unit_test(port_0_frees_the_port_for_http_unless_one_is_given),
         cmocka_unit_test(defaults_and_bounds_are_those_of_limits_h),
         cmocka_unit_test(clients_cannot_use_all_memory),
         cmocka_unit_test(odd_machines_get_usable_defaults),
