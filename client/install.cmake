@@ -36,7 +36,7 @@ file(RELATIVE_PATH GRADFOLD_PC_PREFIX /prefix/${CMAKE_INSTALL_LIBDIR}/pkgconfig 
 configure_file(client/gradfold.pc.in client/gradfold.pc @ONLY)
 configure_package_config_file(client/gradfoldConfig.cmake.in client/gradfoldConfig.cmake
     INSTALL_DESTINATION ${GRADFOLD_PACKAGE_DIR}
-    PATH_VARS CMAKE_INSTALL_LIBDIR CMAKE_INSTALL_INCLUDEDIR)
+    PATH_VARS CMAKE_INSTALL_BINDIR CMAKE_INSTALL_LIBDIR CMAKE_INSTALL_INCLUDEDIR)
 write_basic_package_version_file(${CMAKE_CURRENT_BINARY_DIR}/client/gradfoldConfigVersion.cmake
     COMPATIBILITY SameMajorVersion)
 install(FILES ${CMAKE_CURRENT_BINARY_DIR}/client/gradfold.pc

@@ -19,5 +19,6 @@ target_include_directories(gradfold_server PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})
 target_link_libraries(gradfold_server PUBLIC net admin store access tls core fold log options base
     PkgConfig::UV Threads::Threads)
 
-add_executable(gradfoldd main.c private.c)
+add_executable(gradfoldd main.c private.c run_command.c)
+add_executable(gradfold::gradfoldd ALIAS gradfoldd)
 target_link_libraries(gradfoldd PRIVATE gradfold_server m)

@@ -5,7 +5,8 @@
  *      and threads.
  *   3. Run the server until SIGTERM or SIGINT. SIGHUP reads certificates again, and continues a
  *      rotated log in a new file. Remove the port file. With --private, the server runs until its
- *      ranks have ended instead: see private.h.
+ *      ranks have ended instead: see private.h. With --run, steps 2 and 3 happen in a child process:
+ *      see run_command.h.
  *
  * What can go wrong:
  *   3  the state is damaged: step 3 begins again without it, or without the damaged job
@@ -36,8 +37,11 @@
 
 #include "fold/fold.h"
 #include "private.h"
+#include "run_command.h"
 #include "server.h"
 #include "store/store.h"
+
+#define FOLDER_TEMPLATE "/tmp/gradfoldd.XXXXXX"
 
 enum {
     EXIT_USAGE = 2,
@@ -98,7 +102,7 @@ static void raise_descriptor_limit(struct server_options *options, struct log *l
     options->max_connections = possible;
 }
 
-/* Deletes a folder of choose_socket(), with the files that a private server keeps there. */
+/* Deletes a folder of make_socket_folder(), with the files that the server keeps there. */
 static void delete_socket_folder(int fd, const char *path)
 {
     DIR *entries = fdopendir(dup(fd));
@@ -129,16 +133,27 @@ static void delete_old_sockets(void)
     globfree(&found);
 }
 
-/* Without --unix, the socket is in a new folder that only this user can enter. The folder is
- * locked until the process ends. Without a folder, there is no socket, and workers on this host
- * send their tensors. Returns the descriptor of the folder, or -1. */
-static int choose_socket(struct server_options *options, char *folder)
+/* Makes a folder that only this user can enter, and locks it until the process ends. Returns its
+ * descriptor, or -1. */
+static int make_socket_folder(char *folder)
 {
-    if (!options->unix_is_default || mkdtemp(folder) == NULL)
+    if (mkdtemp(folder) == NULL)
         return -1;
     const int fd = open(folder, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     flock(fd, LOCK_EX);
     delete_old_sockets();
+    return fd;
+}
+
+/* Without --unix, the socket is in a new folder. Without a folder, there is no socket, and workers
+ * on this host send their tensors. Returns the descriptor of the folder, or -1. */
+static int choose_socket(struct server_options *options, char *folder)
+{
+    if (!options->unix_is_default)
+        return -1;
+    const int fd = make_socket_folder(folder);
+    if (fd < 0)
+        return -1;
     snprintf(options->unix_path, sizeof options->unix_path, "%s/socket", folder);
     if (options->is_private) {
         snprintf(options->identity, sizeof options->identity, "%s", folder);
@@ -293,6 +308,8 @@ static void process_report(struct process *p)
         uv_timer_start(&p->watchdog, process_on_watchdog, watchdog_ms / 3, watchdog_ms / 3);
     if (p->ranks != NULL)
         process_watch_ranks(p);
+    if (p->options->command != NULL)
+        run_command_report_ready();
 }
 
 static enum code process_run(struct server_options *options, const char *kernels, int signals_fd,
@@ -344,7 +361,7 @@ static int prepare_and_run(struct server_options *options)
 {
     struct log log;
     struct error error;
-    char folder[] = "/tmp/gradfoldd.XXXXXX";
+    char folder[] = FOLDER_TEMPLATE;
     log_init(&log, STDERR_FILENO, options->log_level, options->log_format);
     if (!float_mode_is_exact()) {
         log_error(&log, LOG_GROUP_SERVER,
@@ -387,6 +404,27 @@ static int prepare_and_run(struct server_options *options)
                                            : EXIT_FAILURE;
 }
 
+/* The server and its supervisor both delete the folder, because either of them can be killed. */
+static int run_in_folder(struct server_options *options)
+{
+    char folder[] = FOLDER_TEMPLATE;
+    const int folder_fd = make_socket_folder(folder);
+    if (folder_fd < 0) {
+        fprintf(stderr, "gradfoldd: cannot make a folder in /tmp: %s\n", strerror(errno));
+        return EXIT_FAILURE;
+    }
+    if (options->unix_is_default)
+        snprintf(options->unix_path, sizeof options->unix_path, "%s/socket", folder);
+    options->unix_is_default = false;
+    if (options->identity[0] == '\0')
+        snprintf(options->identity, sizeof options->identity, "%s", folder);
+    if (options->port_file[0] == '\0')
+        snprintf(options->port_file, sizeof options->port_file, "%s/ports", folder);
+    const int status = run_command(options, prepare_and_run);
+    delete_socket_folder(folder_fd, folder);
+    return status;
+}
+
 int main(int argc, char **argv)
 {
     static struct server_options options;
@@ -396,6 +434,8 @@ int main(int argc, char **argv)
      * arena would keep the memory of a whole set of them. */
     mallopt(M_ARENA_MAX, 1);
     machine_detect(&machine);
+    if (options_find_command(argc, argv) > 0)
+        run_command_hide_variables();
     switch (options_read(argc, argv, &machine, &options, error)) {
     case OPTIONS_HELP:
         options_print_help(stdout);
@@ -407,7 +447,7 @@ int main(int argc, char **argv)
         fprintf(stderr, "gradfoldd: %s\n", error);
         return EXIT_USAGE;
     case OPTIONS_RUN:
-        return prepare_and_run(&options);
+        return options.command != NULL ? run_in_folder(&options) : prepare_and_run(&options);
     }
     return fflush(stdout) != 0 || ferror(stdout) ? EXIT_FAILURE : EXIT_SUCCESS;
 }

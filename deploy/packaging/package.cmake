@@ -91,6 +91,7 @@ gradfold_package(library libgradfold0 libs "client library of the gradfold param
 gradfold_package(development libgradfold-dev libdevel "client library of gradfold (development)"
     "Headers, the static library, and files for pkg-config and CMake."
     "libgradfold0 (${this})" "libprotobuf-c-dev" "libssl-dev" "libzstd-dev" "libjansson-dev")
+set(CPACK_DEBIAN_DEVELOPMENT_PACKAGE_RECOMMENDS "gradfoldd (${this})") # for gradfold::gradfoldd
 gradfold_package(python python3-gradfold python "client of the gradfold parameter server (Python 3)"
     "Pushes and pulls NumPy arrays without a copy. With PyTorch 2.9 or newer,\n\
 the package is also a backend of torch.distributed."

@@ -212,6 +212,13 @@ const struct command_option options_table[] = {
      .help = "format of log lines: text or json",
      .default_text = "text",
      .variable = "GRADFOLDD_LOG_FORMAT"},
+    {.name = "run",
+     .value = "COMMAND [ARGUMENT]...",
+     .kind = OPTION_TEXT,
+     .help = "start a throwaway server, run the command with its address in\n"
+             "GRADFOLD_SERVER, and exit with the command's status. This must be the\n"
+             "last option. It ignores the variables of all other options, and changes\n"
+             "the defaults to free ports, no state and --log-level warn"},
     {.name = "help", .letter = 'h', .kind = OPTION_PRINT, .help = "print the options and exit"},
     {.name = "version", .kind = OPTION_PRINT, .help = "print the version and exit"},
     {.name = NULL},
@@ -221,6 +228,7 @@ void options_print_help(FILE *out)
 {
     fputs("Usage: gradfoldd [OPTION]...\n"
           "The gradfold server. It sums the gradients of distributed training.\n\n"
+          "For a test: gradfoldd [OPTION]... --run COMMAND [ARGUMENT]...\n\n"
           "Options:\n",
           out);
     command_line_help(out, options_table);
@@ -365,13 +373,17 @@ static enum command_line_outcome add_listeners(struct command_line *line, const 
 
 static enum command_line_outcome read_addresses(struct command_line *line, struct server_options *o)
 {
+    const bool has_free_port = o->command != NULL && command_line_value(line, "listen")->is_default;
     const char *list;
     for (size_t at = 0; (list = command_line_next(line, "listen", &at)) != NULL;) {
+        if (has_free_port)
+            list = FREE_PORT;
         if (strcmp(list, "off") != 0 && add_listeners(line, list, o) != COMMAND_LINE_READ)
             return COMMAND_LINE_WRONG;
     }
     /* Any number of throwaway servers can run at once, so they take no fixed port. */
-    const bool is_throwaway = o->n_listen > 0 && ip_address_port(&o->listen[0]) == 0;
+    const bool is_throwaway =
+        o->command != NULL || (o->n_listen > 0 && ip_address_port(&o->listen[0]) == 0);
     const char *admin = command_line_text(line, "admin");
     if (is_throwaway && command_line_value(line, "admin")->is_default)
         admin = FREE_PORT;
@@ -416,7 +428,7 @@ static enum command_line_outcome read_texts(struct command_line *line, struct se
         o->admin_key[strspn(o->admin_key, "0123456789abcdef")] != '\0' ||
         (o->admin_key[0] && strlen(o->admin_key) < 32)) /* a short key could be guessed */
         return command_line_refuse(line, "admin-key", "...", "expected 32 to 64 of 0-9 and a-f");
-    o->state_is_default = !o->is_private && o->state_dir[0] == '\0';
+    o->state_is_default = !o->is_private && o->command == NULL && o->state_dir[0] == '\0';
     if (o->is_private || strcmp(o->state_dir, "off") == 0)
         o->state_dir[0] = '\0';
     if (o->tls_key[0] && !o->tls_cert[0])
@@ -427,14 +439,43 @@ static enum command_line_outcome read_texts(struct command_line *line, struct se
     return read_addresses(line, o);
 }
 
+/* -- The command of --run -- */
+
+/* No option takes an argument that begins with "--" as its value. */
+int options_find_command(int argc, char *const *argv)
+{
+    for (int i = 1; i < argc; i++) {
+        if (strcmp(argv[i], "--run") == 0)
+            return i + 1;
+    }
+    return 0;
+}
+
+static enum command_line_outcome read_command(struct command_line *line, struct server_options *o)
+{
+    const char *program = command_line_text(line, "run");
+    if (program == NULL)
+        return COMMAND_LINE_READ;
+    if (o->command == NULL)
+        return command_line_refuse(line, "run", program, "expected a space in place of the '='");
+    if (o->is_private)
+        return command_line_refuse(line, "run", program, "--private has no command");
+    if (command_line_value(line, "log-level")->is_default)
+        o->log_level = LOG_LEVEL_WARN;
+    return COMMAND_LINE_READ;
+}
+
 enum options_outcome options_read(int argc, char *const *argv, const struct machine *machine,
                                   struct server_options *options,
                                   char error[static COMMAND_LINE_ERROR_MAX])
 {
     struct command_line line;
-    struct server_options o = {.n_listen = 0};
+    const int command_at = options_find_command(argc, argv);
+    struct server_options o = {.command = command_at > 0 ? argv + command_at : NULL};
+    /* The command's first word is the value of --run. The other words are no options. */
+    const int n_words = command_at > 0 && command_at < argc ? command_at : argc - 1;
     enum options_outcome result = OPTIONS_RUN;
-    enum command_line_outcome outcome = command_line_read(&line, options_table, argc - 1, argv + 1);
+    enum command_line_outcome outcome = command_line_read(&line, options_table, n_words, argv + 1);
     if (outcome == COMMAND_LINE_PRINT) {
         result = strcmp(line.given[0].option->name, "help") == 0 ? OPTIONS_HELP : OPTIONS_VERSION;
     } else if (outcome == COMMAND_LINE_READ && line.n_operands > 0) {
@@ -457,7 +498,9 @@ enum options_outcome options_read(int argc, char *const *argv, const struct mach
         o.kernels = kernels == 0 ? NULL : kernel_words[kernels];
         o.log_level = (enum log_level)command_line_number(&line, "log-level");
         o.log_format = (enum log_format)command_line_number(&line, "log-format");
-        outcome = read_texts(&line, &o);
+        outcome = read_command(&line, &o);
+        if (outcome == COMMAND_LINE_READ)
+            outcome = read_texts(&line, &o);
         if (outcome == COMMAND_LINE_READ)
             *options = o;
     }

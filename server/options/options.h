@@ -55,6 +55,7 @@ struct server_options {
     const char *kernels;
     enum log_level log_level;
     enum log_format log_format;
+    char *const *command; /* the arguments after --run, borrowed from argv; NULL: no --run */
 };
 
 /* The resources of the machine, from which some defaults are computed. */
@@ -78,7 +79,11 @@ enum options_outcome {
     OPTIONS_REFUSED, /* error is one printable line without a line feed */
 };
 
-/* argv[0] is the name of the program. *options is set with OPTIONS_RUN only. */
+/* Returns the index of the argument after --run, or 0 if there is no --run. */
+int options_find_command(int argc, char *const *argv);
+
+/* argv[0] is the name of the program, and argv[argc] is NULL. *options is set with OPTIONS_RUN
+ * only. */
 enum options_outcome options_read(int argc, char *const *argv, const struct machine *machine,
                                   struct server_options *options,
                                   char error[static COMMAND_LINE_ERROR_MAX]);

@@ -3,6 +3,7 @@
 import ctypes
 import os
 import signal
+from pathlib import Path
 
 import server
 from ports import reserve_port
@@ -10,6 +11,25 @@ from ports import reserve_port
 SUPPORT = os.path.dirname(os.path.abspath(__file__))
 ROOT = os.path.dirname(os.path.dirname(SUPPORT))
 PR_SET_PDEATHSIG = 1
+
+# Settings of a user that a test must not see. Each would break the server or its clients.
+USER_VARIABLES = {
+    "GRADFOLDD_LISTEN": "nowhere",
+    "GRADFOLDD_MEMORY": "none",
+    "GRADFOLD_ADMIN": "192.0.2.1:1",
+    "GRADFOLD_CA": "/nowhere",
+    "GRADFOLD_CERT": "/nowhere",
+    "GRADFOLD_CHECKPOINT_DIR": "s3://real-bucket",
+    "GRADFOLD_INSECURE": "1",
+    "GRADFOLD_KEY": "/nowhere",
+    "GRADFOLD_SECRET": "real",
+    "GRADFOLD_SERVER": "192.0.2.1:1",
+    "GRADFOLD_TOKEN": "real",
+    "GRADFOLD_TOKEN_FILE": "/nowhere",
+    "NOTIFY_SOCKET": "/nowhere",
+    "STATE_DIRECTORY": "/dev/null",
+    "WATCHDOG_USEC": "1",
+}
 
 
 def _find_build():
@@ -27,6 +47,14 @@ BUILD = _find_build()
 def die_with_the_tests():
     """Runs in a new process. The kernel kills the process if the tests crash."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def has_ended(pid):
+    """True also for an orphan whose exit status nobody collects, as in a container."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("Z")
+    except (FileNotFoundError, ProcessLookupError):
+        return True
 
 
 class Restartable(server.Server):

@@ -53,6 +53,25 @@ static void port_0_frees_the_port_for_http_unless_one_is_given(void **state)
     assert_string_equal(f.options.admin.text, "127.0.0.1:7434");
 }
 
+static void the_words_after_run_are_no_options(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_init(&f);
+    assert_int_equal(READ(&f, "--threads", "2", "--run", "true", "--threads=3", "-h"), OPTIONS_RUN);
+    assert_int_equal(f.options.threads, 2);
+    assert_string_equal(f.options.listen[0].text, "127.0.0.1:0");
+    assert_int_equal(f.options.log_level, LOG_LEVEL_WARN);
+    assert_int_equal(READ(&f, "--listen=127.0.0.1:80", "--log-level=info", "--run", "true"),
+                     OPTIONS_RUN);
+    assert_string_equal(f.options.listen[0].text, "127.0.0.1:80");
+    assert_string_equal(f.options.admin.text, "127.0.0.1:0");
+    assert_false(f.options.state_is_default);
+    assert_int_equal(f.options.log_level, LOG_LEVEL_INFO);
+    assert_int_equal(READ(&f, "--run=true"), OPTIONS_REFUSED);
+    assert_int_equal(READ(&f, "--private", "--run", "true"), OPTIONS_REFUSED);
+}
+
 static void defaults_and_bounds_are_those_of_limits_h(void **state)
 {
     (void)state;
@@ -313,6 +332,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(defaults_are_reachable_only_from_this_machine),
         cmocka_unit_test(port_0_frees_the_port_for_http_unless_one_is_given),
+        cmocka_unit_test(the_words_after_run_are_no_options),
         cmocka_unit_test(defaults_and_bounds_are_those_of_limits_h),
         cmocka_unit_test(clients_cannot_use_all_memory),
         cmocka_unit_test(odd_machines_get_usable_defaults),
