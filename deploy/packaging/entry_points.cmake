@@ -1,5 +1,6 @@
-# PyTorch finds the backend through the entry points of pyproject.toml. This file writes them to
-# BUILD/python, for installations without pip: the Debian package, and a source tree in PYTHONPATH.
+# PyTorch finds the backend, and pytest the fixture, through the entry points of pyproject.toml. This
+# file writes them to BUILD/python, for installations without pip: the Debian package, and a source
+# tree in PYTHONPATH.
 set(GRADFOLD_DIST_INFO ${CMAKE_BINARY_DIR}/python/gradfold-${PROJECT_VERSION}.dist-info)
 
 set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS pyproject.toml)

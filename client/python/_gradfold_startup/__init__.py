@@ -3,6 +3,9 @@
 An error here would stop every program that uses PyTorch. So this package needs only the standard
 library. Without `gradfold worker`, it only makes the name of the backend known.
 It is outside the package gradfold, whose import loads NumPy and the C library.
+
+Only pytest loads pytest_plugin.py. It would warn that `import torch` has already imported this
+package, without this marker: PYTEST_DONT_REWRITE.
 """
 
 import io

@@ -16,6 +16,9 @@ There are three ways in, each with its own subpackage:
 - Push and pull, as above: `connect()` and `Client`, in `_client`.
 - The elastic loop, for workers that come and go: `ElasticLoop`, in `_elastic`.
 - The backend for torch.distributed: `init_process_group("gradfold")`, in `distributed`.
+
+`gradfold.testing` starts a server for a test. The package also has a plugin for pytest, which would
+warn about an earlier `import gradfold` without this marker: PYTEST_DONT_REWRITE.
 """
 
 import importlib
@@ -24,6 +27,7 @@ from typing import TYPE_CHECKING, Any
 from gradfold._version import VERSION as __version__
 
 if TYPE_CHECKING:
+    from gradfold import testing as testing
     from gradfold._client.client import Client, ServerInfo, connect, narrow
     from gradfold._client.communicator import Collective, Communicator, Member, ShardServer
     from gradfold._client.job import Job, Node, Part, Round
@@ -132,8 +136,8 @@ _MODULES = (
 
 def _load(name: str) -> Any:
     """Loads NumPy and the C library on first use, so that the command `gradfold` starts quickly."""
-    if name == "errors":
-        return importlib.import_module("gradfold.errors")
+    if name in ("errors", "testing"):
+        return importlib.import_module(f"gradfold.{name}")
     if name not in __all__:
         raise AttributeError(f"module 'gradfold' has no attribute {name!r}")
     for module_name in _MODULES:
