@@ -52,6 +52,7 @@ nav:
       - machines.md
       - slow-links.md
       - torch-distributed.md
+      - testing.md
   - Operate:
       - deploy.md
       - fault-tolerance.md

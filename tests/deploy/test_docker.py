@@ -230,6 +230,17 @@ def test_the_server_of_the_readme_accepts_its_token(new_host):
     assert "c-digits" in host.sh("docker exec gradfoldd gradfoldctl status")
 
 
+def test_the_server_for_tests_accepts_its_token_on_a_free_port(new_host):
+    host = new_host()
+    start = pasted("docs/testing.md", "--name test-server")
+    stop = pasted("docs/testing.md", "docker stop test-server")
+    push = (
+        "docker run --rm --network host -e GRADFOLD_SERVER -e GRADFOLD_TOKEN --entrypoint python "
+        f"gradfold-worker -c {shlex.quote(PUSH)}"
+    )
+    assert "[2. 2.]" in host.sh(f"{start}{push} 0\n{push} 1\n{stop}")
+
+
 def test_the_server_keeps_a_push_through_a_restart_of_its_host_and_a_new_container(new_host):
     server, client = new_host(), new_host()
     recipe = pasted("docs/deploy.md", "--name gradfoldd")

@@ -10,7 +10,7 @@ GUIDES = sorted(set(PAGES) - {"README.md", "docs/benchmarks.md", "docs/changelog
 
 def blocks(page, language="sh"):
     found = re.findall(r"^ *```(\w*)\n(.*?)^ *```$", (TOP / page).read_text("utf-8"), re.M | re.S)
-    assert {kind for kind, _ in found} <= {"sh", "python", "c", "diff", "text", "yaml"}, (
+    assert {kind for kind, _ in found} <= {"sh", "python", "c", "cmake", "diff", "text", "yaml"}, (
         f"{page}: mark blocks of commands with ```sh, and output with ```text"
     )
     return [text for kind, text in found if kind == language]

@@ -27,7 +27,7 @@ def test_each_program_of_a_guide_is_used_by_a_test():
     programs = {
         (page, text)
         for page in GUIDES
-        for language in ("python", "c", "yaml", "diff")
+        for language in ("python", "c", "cmake", "yaml", "diff")
         for text in blocks(page, language)
     }
     assert not programs - blocks_that_tests_run()
