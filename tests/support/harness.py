@@ -1,12 +1,13 @@
 """The paths of the source tree and of the C build, and servers that end with the tests."""
 
+import contextlib
 import ctypes
 import os
 import signal
 from pathlib import Path
+from unittest import mock
 
 import server
-from ports import reserve_port
 
 SUPPORT = os.path.dirname(os.path.abspath(__file__))
 ROOT = os.path.dirname(os.path.dirname(SUPPORT))
@@ -57,24 +58,31 @@ def has_ended(pid):
         return True
 
 
-class Restartable(server.Server):
-    """A server that comes back on the same port, by default without a state directory."""
+@contextlib.contextmanager
+def checked_server(**options):
+    """gradfold.testing.server() with the program of BUILD, and by default without state or shared
+    memory. The server must end with status 0, and without a report of a sanitizer."""
+    from gradfold import testing  # some users of this module cannot import the package
 
-    def __init__(self, *options, state="off", environment=None):
-        self.where = f"127.0.0.1:{reserve_port()}"
-        super().__init__(
-            f"--state-dir={state}",
-            *options,
-            listen=[self.where],
-            preexec=die_with_the_tests,
-            environment=environment,
-        )
+    options = {"state_dir": "off", "unix": "off"} | options
+    with contextlib.ExitStack() as stack:
+        with mock.patch.object(testing.programs, "find", return_value=f"{BUILD}/bin/gradfoldd"):
+            started = stack.enter_context(testing.server(**options))
+        yield started
+    server.check_exit(started.returncode, started.log())
 
-    def restart(self, meanwhile=lambda: None):
-        self.kill()
-        os.unlink(self.port_file)
-        meanwhile()
-        self.start()
+
+def restart(started, meanwhile=lambda: None):
+    """Kills a checked_server(), and starts it again."""
+    started.kill()
+    meanwhile()
+    started.start()
+
+
+def stop(started):
+    """Stops a checked_server() before the end of its block."""
+    os.kill(started.pid, signal.SIGTERM)
+    server.wait_until(lambda: started.returncode is not None, "the end of the server")
 
 
 def list_of(some):

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import forkserver
 import pytest
-from harness import Restartable  # noqa: F401
 from server import SCALE, wait_until
 
 torch = pytest.importorskip("torch")

@@ -1,4 +1,7 @@
-"""Starts a gradfoldd on free ports, waits for conditions, and stops it."""
+"""Starts a gradfoldd on free ports, waits for conditions, and stops it.
+
+This is for tests of the server itself. A test that only needs a server, or kills and restarts one,
+uses harness.checked_server()."""
 
 import contextlib
 import functools
@@ -45,6 +48,11 @@ def wait_until(condition, what, seconds=15 * SCALE, pause=0.01):
 def parse_address(text):
     host, _, port = text.rpartition(":")
     return host.strip("[]"), int(port)
+
+
+def check_exit(code, log):
+    if code != 0 or any(word in log for word in SANITIZER_WORDS):
+        raise AssertionError(f"gradfoldd ended with {code}:\n{log[-6000:]}")
 
 
 class Server:
@@ -181,8 +189,7 @@ class Server:
         self._keep_ports()
         log = self.log()
         self.folder.cleanup()
-        if code != 0 or any(word in log for word in SANITIZER_WORDS):
-            raise AssertionError(f"gradfoldd ended with {code}:\n{log[-6000:]}")
+        check_exit(code, log)
 
     def stop(self):
         if self.process.poll() is None and not self.stopping:

@@ -26,6 +26,7 @@ import signal
 import ssl
 import subprocess
 import time
+from unittest import mock
 
 import elastic_training
 import numpy as np
@@ -33,9 +34,9 @@ import pytest
 import wire
 from elastic_training import Plan
 from forkserver import ForkServer
-from harness import BUILD, Restartable
+from harness import BUILD, checked_server, restart
 from proxy import Proxy
-from server import SCALE
+from server import SCALE, parse_address
 
 FAULTS = int(os.environ.get("GRADFOLD_TEST_FAULTS") or 60)
 WORKERS_MAX = 6
@@ -76,10 +77,10 @@ class Training:
 
     def join(self):
         seconds = self._draw.choice([0, 0.002, 0.002, 0.03])
-        proxies = [Proxy(server.address) for server in self._servers]
+        proxies = [Proxy(parse_address(server.address)) for server in self._servers]
         address = ",".join(proxy.address for proxy in self._draw.sample(proxies, len(proxies)))
         is_local, io_threads = self._draw.random() < 0.3, self._draw.choice([0, 0, 3])
-        arguments = self._plan, address, self._servers[0].token, seconds, is_local, io_threads
+        arguments = self._plan, address, self._servers[0].job_token, seconds, is_local, io_threads
         worker = FORKS.fork(elastic_training.work, *arguments, self._finished, self._folder)
         self._workers.append(worker)
         self._proxies[worker] = proxies
@@ -152,9 +153,9 @@ class Training:
         one that a healthy worker is sending."""
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
-        with contextlib.closing(server.connect()) as connection:
+        with contextlib.closing(wire.Connection(parse_address(server.address))) as connection:
             connection.sock = tls.wrap_socket(connection.sock)
-            connection.call("hello", protocol=1, token=server.token)
+            connection.call("hello", protocol=1, token=server.job_token)
             reply = connection.call("describe_job", job=self._plan.job)
         if reply.code == wire.NOT_FOUND:  # the first checkpoint comes before the first step
             return False
@@ -184,11 +185,10 @@ class Training:
     def _begin_outage(self, kind, server, victim):
         if kind == "stop server":
             server.kill()
-            os.unlink(server.port_file)
             self._outages[server] = server.start
         elif kind == "freeze server":
-            server.process.send_signal(signal.SIGSTOP)
-            self._outages[server] = lambda: server.process.send_signal(signal.SIGCONT)
+            os.kill(server.pid, signal.SIGSTOP)
+            self._outages[server] = lambda: os.kill(server.pid, signal.SIGCONT)
         elif kind == "hang disk":
             server.hangs.touch()
             self._outages[server] = server.hangs.unlink
@@ -203,7 +203,7 @@ class Training:
 
     def _restart(self, server, kind):
         self.heal(server)
-        server.restart(lambda: kind in DISK_KINDS and self._change_disk(server, kind))
+        restart(server, lambda: kind in DISK_KINDS and self._change_disk(server, kind))
 
     def disturb(self, kind):
         for worker in list(filter(self._has_lost_step, self._workers)):
@@ -337,9 +337,12 @@ def servers(tmp_path, series):
                 "ASAN_OPTIONS": os.environ.get("ASAN_OPTIONS", "") + ":verify_asan_link_order=0",
                 "GRADFOLD_TEST_DISK_HANGS": str(hangs),
             }
-            server = Restartable("--local=token", state=state, environment=variables | disk)
-            started.append(stack.enter_context(server))
-            server.token = subprocess.check_output(command, env=variables, text=True).strip()
+            with mock.patch.dict(os.environ, disk):
+                server = stack.enter_context(
+                    checked_server(local="token", identity=tmp_path / "identity", state_dir=state)
+                )
+            started.append(server)
+            server.job_token = subprocess.check_output(command, env=variables, text=True).strip()
             server.state, server.hangs = state, hangs
         yield started
 

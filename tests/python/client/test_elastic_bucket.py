@@ -9,7 +9,7 @@ from pathlib import Path
 import network
 import numpy as np
 import pytest
-from harness import BUILD, SUPPORT, Restartable
+from harness import BUILD, SUPPORT, checked_server
 from pages import pasted
 from server import SCALE, wait_until
 from test_elastic import LIKE, Worker, bits, expected
@@ -67,8 +67,8 @@ def test_a_job_resumes_from_a_bucket_which_keeps_few_files(bucket, caplog):
 
 def test_a_worker_in_c_resumes_from_a_bucket(bucket):
     def run_example():
-        with Restartable() as server:
-            variables = {"GRADFOLD_SERVER": server.where, "GRADFOLD_PYTHON": sys.executable}
+        with checked_server() as server:
+            variables = {"GRADFOLD_SERVER": server.address, "GRADFOLD_PYTHON": sys.executable}
             command = [f"{BUILD}/bin/examples/worker", f"{SUPPORT}/data/digits.csv"]
             return subprocess.check_output(
                 command, env=os.environ | variables, stderr=subprocess.STDOUT, text=True
@@ -148,12 +148,12 @@ def test_a_renewed_credentials_file_costs_no_file(bucket, caplog, monkeypatch, t
 
 
 def test_a_file_that_the_store_has_changed_does_not_count(bucket, caplog):
-    with Restartable() as server, gradfold.connect(server.where) as client:
+    with checked_server() as server, gradfold.connect(server.address) as client:
         worker = Worker(client, "job").run(2)
         bucket.add_fault(s3_server.ADD_BYTES, "PUT")
         worker.run(3)
         assert "bytes were written, but the store has kept" in caplog.text
-        export = ctl("export", f"--server={server.where}", "job", f"{bucket.url}/model")
+        export = ctl("export", f"--server={server.address}", "job", f"{bucket.url}/model")
         assert export.returncode != 0 and "the store has kept" in export.stderr
         with pytest.raises(gradfold.InvalidArgument, match="the store has kept"):
             Worker(client, "new")
@@ -215,9 +215,9 @@ def test_the_command_of_the_guide_saves_to_the_bucket(bucket, tmp_path):
 
 def test_the_upload_of_a_killed_worker_is_aborted(bucket):
     hang = bucket.add_fault(s3_server.HANG, "PUT", "partNumber=3")
-    with Restartable() as server:
+    with checked_server() as server:
         paths = str(Path(gradfold.__file__).parents[1])
-        variables = os.environ | {"GRADFOLD_SERVER": server.where, "PYTHONPATH": paths}
+        variables = os.environ | {"GRADFOLD_SERVER": server.address, "PYTHONPATH": paths}
         with subprocess.Popen([sys.executable, "-c", LARGE_WORKER], env=variables) as worker:
             try:
                 wait_until(lambda: hang.hits, "the third part", 60 * SCALE)
@@ -242,8 +242,8 @@ def test_a_state_of_several_parts_keeps_its_bits(bucket):
 
 def test_export_import_and_delete_take_urls(bucket):
     file = f"s3://{bucket.name}/exports/model.safetensors"
-    with Restartable() as server, gradfold.connect(server.where) as client:
-        where = f"--server={server.where}"
+    with checked_server() as server, gradfold.connect(server.address) as client:
+        where = f"--server={server.address}"
         Worker(client, "job").run(5).loop.close()
         Worker(client, "young").run(2).loop.close()
         assert ctl("export", where, "job", file).returncode == 0
@@ -261,13 +261,13 @@ def test_export_import_and_delete_take_urls(bucket):
 def test_all_parts_of_an_export_but_the_last_have_one_size(bucket):
     """Cloudflare's R2 refuses any other upload."""
     state = {f"w{index}": np.ones(200_001 + index, "f4") for index in range(25)}
-    with Restartable() as server, gradfold.connect(server.where) as client:
+    with checked_server() as server, gradfold.connect(server.address) as client:
         loop = gradfold.ElasticLoop(client, "job", state, LIKE, 1, checkpoint_dir="")
         for _ in loop.steps(1):
             for index in loop.microbatches():
                 loop.push(index, LIKE)
             loop.mean()
-        where, file = f"--server={server.where}", f"{bucket.url}/model.safetensors"
+        where, file = f"--server={server.address}", f"{bucket.url}/model.safetensors"
         assert ctl("export", where, "job", file).returncode == 0
         first, second, _ = bucket.part_sizes
         assert first == second

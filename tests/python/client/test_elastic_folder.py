@@ -15,7 +15,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from harness import BUILD, Restartable
+from harness import BUILD, checked_server, stop
 from server import SCALE
 from test_elastic import Worker, bits, expected
 from test_elastic_leave import NEVER, leave_after
@@ -26,7 +26,7 @@ from gradfold._elastic.folder import absolute
 
 @contextlib.contextmanager
 def machine():
-    with Restartable() as server, gradfold.connect(server.where) as client:
+    with checked_server() as server, gradfold.connect(server.address) as client:
         yield client
 
 
@@ -77,7 +77,7 @@ def test_a_file_url_is_a_directory_and_needs_no_python(tmp_path, monkeypatch):
     monkeypatch.setenv("GRADFOLD_PYTHON", "no-python")
     monkeypatch.setenv("GRADFOLD_CHECKPOINT_DIR", url)
     train_until(3)
-    with Restartable() as server, gradfold.connect(server.where) as client:
+    with checked_server() as server, gradfold.connect(server.address) as client:
         assert Worker(client, "job").run(5).seen[0][0] == 3
         for command, *arguments in (
             ("export", "job", file),
@@ -85,7 +85,7 @@ def test_a_file_url_is_a_directory_and_needs_no_python(tmp_path, monkeypatch):
             ("import", "copy", file),
             ("delete", f"--checkpoint-dir={url}", "job"),
         ):
-            done = ctl(command, f"--server={server.where}", *arguments, python="no-python")
+            done = ctl(command, f"--server={server.address}", *arguments, python="no-python")
             assert done.returncode == 0, done.stderr
         with pytest.raises(gradfold.InvalidArgument, match="names no bucket"):
             Worker(client, "job", checkpoint_dir="file://")
@@ -339,10 +339,10 @@ def test_a_job_that_was_deleted_on_its_server_does_not_return(folder):
 
 
 def test_delete_removes_the_files_and_reaches_a_server_that_was_away(folder):
-    with machine() as away, Restartable() as empty:
+    with machine() as away, checked_server() as empty:
         Worker(away, "job").run(6)
         options = (
-            f"--server={empty.where}",
+            f"--server={empty.address}",
             f"--checkpoint-dir={os.environ['GRADFOLD_CHECKPOINT_DIR']}",
         )
         subprocess.run([f"{BUILD}/bin/gradfoldctl", "delete", *options, "job"], check=True)
@@ -351,10 +351,10 @@ def test_delete_removes_the_files_and_reaches_a_server_that_was_away(folder):
 
 @pytest.mark.slow
 def test_a_worker_that_leaves_between_steps_needs_no_server(folder):
-    with Restartable() as server, gradfold.connect(server.where) as client:
+    with checked_server() as server, gradfold.connect(server.address) as client:
         worker = Worker(client, "job")
         for step in worker.each_step(NEVER):
             if step == 5:
-                server.stop()
+                stop(server)
                 worker.loop.leave()
     assert first_step() == 6

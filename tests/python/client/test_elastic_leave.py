@@ -7,7 +7,7 @@ import threading
 import time
 
 import pytest
-from harness import Restartable
+from harness import checked_server, restart, stop
 from server import SCALE, wait_until
 from test_elastic import Worker, bits, expected, gradient, update
 
@@ -30,9 +30,9 @@ def saved_step(client, name):
 
 
 def test_the_last_worker_that_leaves_loses_no_step(tmp_path, caplog):
-    with Restartable(state=tmp_path) as server, gradfold.connect(server.where) as client:
+    with checked_server(state_dir=tmp_path) as server, gradfold.connect(server.address) as client:
         leave_after(Worker(client, "job", checkpoint_every=NEVER), 7)
-        server.restart()
+        restart(server)
         late = Worker(client, "job").run(9)
     assert (late.seen[0][0], bits(late.state), late.loop.has_left) == (7, expected(9), False)
     assert "WARNING" not in caplog.text
@@ -88,7 +88,7 @@ def test_a_worker_that_leaves_with_a_new_nan_keeps_the_checkpoint(client, name, 
 @pytest.mark.parametrize("when", ["at once", "in the next step", "after a break"])
 def test_the_zeros_of_a_lost_step_cannot_end_the_job(when, caplog, monkeypatch):
     monkeypatch.setenv("GRADFOLD_MEAN_CACHE_MIB", "0")
-    with Restartable() as server, gradfold.connect(server.where) as client:
+    with checked_server() as server, gradfold.connect(server.address) as client:
         frozen, other = (Worker(client, "job", check_determinism=False) for _ in range(2))
         other.run(2)
         loop, has_converged = frozen.loop, False
@@ -98,7 +98,7 @@ def test_the_zeros_of_a_lost_step_cannot_end_the_job(when, caplog, monkeypatch):
                     loop.finish()
                 for index in loop.microbatches():
                     if step == 2:
-                        server.restart()
+                        restart(server)
                         other.run(9)
                     loop.push(index, gradient(frozen.state, step, index))
                 mean = loop.mean()
@@ -126,11 +126,11 @@ def test_a_break_of_the_last_worker_names_the_unsaved_steps(client, name, caplog
 
 @pytest.mark.slow
 def test_a_worker_leaves_although_its_server_is_gone(caplog):
-    with Restartable() as server, gradfold.connect(server.where) as client:
+    with checked_server() as server, gradfold.connect(server.address) as client:
         worker = Worker(client, "job")
         for step in worker.loop.steps(NEVER):
             if step == 5:
-                server.stop()
+                stop(server)
                 worker.loop.leave()
             for index in worker.loop.microbatches():
                 worker.loop.push(index, gradient(worker.state, step, index))

@@ -9,7 +9,7 @@ import time
 
 import numpy as np
 import pytest
-from harness import BUILD, Restartable
+from harness import BUILD, checked_server, restart
 from server import wait_until
 from test_elastic import LIKE, N, Worker, bits, expected, gradient, new_state, update
 
@@ -24,11 +24,11 @@ class Machine:
 
     def worker(self, **options):
         return Worker(
-            gradfold.connect(self.server.where), "job", check_determinism=False, **options
+            gradfold.connect(self.server.address), "job", check_determinism=False, **options
         )
 
     def back_up(self):
-        self.server.restart(meanwhile=lambda: shutil.copytree(self._state, self._backup))
+        restart(self.server, meanwhile=lambda: shutil.copytree(self._state, self._backup))
 
     def lose_disk(self):
         """The new disk has the backup, if there is one."""
@@ -38,16 +38,16 @@ class Machine:
             if self._backup.exists():
                 shutil.copytree(self._backup, self._state)
 
-        self.server.restart(meanwhile=replace)
+        restart(self.server, meanwhile=replace)
 
     def delete_job(self):
-        with gradfold.connect(self.server.where) as client:
+        with gradfold.connect(self.server.address) as client:
             client.delete_job("job")
 
 
 @pytest.fixture
 def machine(tmp_path):
-    with Restartable(state=tmp_path / "state") as server:
+    with checked_server(state_dir=tmp_path / "state") as server:
         yield Machine(server, tmp_path)
 
 
@@ -62,7 +62,7 @@ def other_training(machine, steps):
     """A worker with other initial weights, after its first steps."""
     worker = Worker.__new__(Worker)
     worker.state, worker.seen = new_state() | {"w": np.ones(5, np.float32)}, []
-    client = gradfold.connect(machine.server.where)
+    client = gradfold.connect(machine.server.address)
     worker.loop = gradfold.ElasticLoop(
         client, "job", worker.state, LIKE, N, checkpoint_every=4, check_determinism=False
     )
@@ -79,7 +79,7 @@ def test_a_worker_recovers_its_job_and_repeats_no_step(machine, caplog, has_back
     list(itertools.islice(rest, lost_after - 2))
     machine.lose_disk()
     list(rest)
-    machine.server.restart()
+    restart(machine.server)
     assert [step for step, _, _ in worker.seen] == list(range(20))
     assert bits(worker.state) == bits(machine.worker().state) == expected(20)
     assert caplog.text.count("has lost job 'job'") == (not has_backup)
@@ -119,12 +119,12 @@ def test_a_new_worker_at_the_empty_server_mixes_nothing_in(machine, caplog):
     machine.lose_disk()
     newcomer, its_rest = other_training(machine, 3)
     next(rest)
-    machine.server.restart()
+    restart(machine.server)
     list(its_rest)
     list(rest)
     assert bits(newcomer.state) == bits(survivor.state) == expected(20)
     assert caplog.text.count("The original training is back") == 1
-    with gradfold.connect(machine.server.where) as client:
+    with gradfold.connect(machine.server.address) as client:
         (kept,) = set(client.jobs()) - {"job"}
         assert kept in caplog.text and gradfold.read_checkpoint(client, kept).step == 1
 
@@ -168,11 +168,11 @@ def test_a_failover_saves_no_state_from_the_middle_of_a_step(machine):
 def test_a_deleted_job_stays_deleted_after_a_restart(machine):
     rest = paused(machine.worker(), 20, 5)
     machine.delete_job()
-    machine.server.restart()
-    machine.server.restart()
+    restart(machine.server)
+    restart(machine.server)
     with pytest.raises(gradfold.NotFound, match="it was deleted"):
         list(rest)
-    assert gradfold.connect(machine.server.where).jobs() == []
+    assert gradfold.connect(machine.server.address).jobs() == []
 
 
 def test_a_backup_does_not_give_a_deleted_model_to_a_new_training(machine):
@@ -197,11 +197,11 @@ def test_a_worker_waits_for_a_token_of_a_new_key(tmp_path, monkeypatch, caplog):
         (tmp_path / "new").rename(tmp_path / "token")
 
     monkeypatch.setenv("GRADFOLD_TOKEN_FILE", str(tmp_path / "token"))
-    with Restartable("--local=token", environment=variables) as server:
+    with checked_server(local="token", identity=tmp_path / "identity") as server:
         write_token()
-        worker = Worker(gradfold.connect(server.where), "job")
+        worker = Worker(gradfold.connect(server.address), "job")
         rest = paused(worker, 9, 5)
-        server.restart(meanwhile=lambda: shutil.rmtree(tmp_path / "identity"))
+        restart(server, meanwhile=lambda: shutil.rmtree(tmp_path / "identity"))
         with concurrent.futures.ThreadPoolExecutor(1) as pool:
             ended = pool.submit(list, rest)
             wait_until(lambda: "has a trained state" in caplog.text or ended.done(), "the line")

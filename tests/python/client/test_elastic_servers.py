@@ -13,7 +13,8 @@ import sys
 import numpy as np
 import pytest
 import tensor_file
-from harness import BUILD, Restartable, die_with_the_tests, reserve_port
+from harness import BUILD, checked_server, die_with_the_tests, restart
+from ports import reserve_port
 from server import SCALE, Server, wait_until
 from small_disk import SmallDisk
 
@@ -76,7 +77,7 @@ class Worker:
 
 class Machine:
     def __init__(self, server, folder):
-        self.server, self.where, self.is_up = server, server.where, True
+        self.server, self.where, self.is_up = server, server.address, True
         self._state, self._backup = folder / "state", folder / "backup"
 
     def parts(self):
@@ -89,12 +90,11 @@ class Machine:
         self.is_up = False
 
     def start(self):
-        os.unlink(self.server.port_file)
         self.server.start()
         self.is_up = True
 
     def back_up(self):
-        self.server.restart(meanwhile=lambda: shutil.copytree(self._state, self._backup))
+        restart(self.server, meanwhile=lambda: shutil.copytree(self._state, self._backup))
 
     def lose_disk(self):
         """The new disk has the backup, if there is one."""
@@ -122,7 +122,7 @@ class Cluster:
         return subprocess.run(command, capture_output=True, text=True, timeout=120)
 
     def status(self):
-        admin = ",".join("{}:{}".format(*one.server.admin) for one in self.machines)
+        admin = ",".join(one.server.admin_address for one in self.machines)
         return json.loads(self.control("status", "--json", "--admin", admin).stdout)["jobs"]
 
 
@@ -135,7 +135,7 @@ def cluster(tmp_path):
         machines = []
         for name in "abc":
             (tmp_path / name).mkdir()
-            server = stack.enter_context(Restartable(state=tmp_path / name / "state"))
+            server = stack.enter_context(checked_server(state_dir=tmp_path / name / "state"))
             machines.append(Machine(server, tmp_path / name))
         yield Cluster(machines)
         for machine in machines:
@@ -180,7 +180,7 @@ def test_a_worker_with_a_shorter_list_takes_part(cluster):
 def test_a_restart_costs_at_most_the_open_step(cluster, role):
     worker = Worker(cluster.address)
     rest = worker.paused(10, 6)
-    cluster.with_role(role).server.restart()
+    restart(cluster.with_role(role).server)
     list(rest)
     assert worker.state["w"].tobytes() == expected(10) and len(worker.computed) <= 11 * N
 
@@ -307,9 +307,9 @@ def test_any_server_may_be_lost_permanently(cluster, caplog, role, how):
     worker = Worker(cluster.address)
     rest = worker.paused(12, 6)
     victim = cluster.with_role(role)
-    victim.server.process.send_signal(how)
+    os.kill(victim.server.pid, how)
     # The steps that are left can be over before all threads of the server have stopped.
-    os.waitid(os.P_PID, victim.server.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+    os.waitid(os.P_PID, victim.server.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
     try:
         list(rest)
     finally:
@@ -335,15 +335,15 @@ def test_a_server_with_a_full_disk_stops_neither_the_steps_nor_the_end(cluster, 
 def test_a_job_that_fits_on_no_server_alone_survives_the_loss_of_a_disk(monkeypatch):
     monkeypatch.setattr(sys.modules[__name__], "SIZE", 600_000)
     with contextlib.ExitStack() as stack:
-        servers = [stack.enter_context(Restartable("--memory=16M")) for _ in range(2)]
+        servers = [stack.enter_context(checked_server(memory="16M")) for _ in range(2)]
         with pytest.raises(gradfold.ResourceExhausted):
-            Worker(servers[0].where)
-        worker = Worker(",".join(one.where for one in servers))
+            Worker(servers[0].address)
+        worker = Worker(",".join(one.address for one in servers))
         rest = worker.paused(12, 6)
         shard_server = next(
-            one for one in servers if "" not in gradfold.connect(one.where).parts("job")
+            one for one in servers if "" not in gradfold.connect(one.address).parts("job")
         )
-        shard_server.restart()
+        restart(shard_server)
         list(rest)
     assert worker.state["w"].tobytes() == expected(12)
 

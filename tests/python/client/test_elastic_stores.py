@@ -8,7 +8,7 @@ import sys
 
 import numpy as np
 import pytest
-from harness import BUILD, Restartable
+from harness import BUILD, checked_server
 from server import SCALE, wait_until
 from small_disk import SmallDisk
 from test_elastic import LIKE, Worker, bits, expected
@@ -64,9 +64,11 @@ def test_a_large_state_resumes_after_a_total_loss_until_it_is_deleted(store, cap
     weights = np.random.default_rng(0).standard_normal(LARGE, "f4")
     with machine() as client:
         add_one_in_each_step(client, weights.copy(), 1)
-    with Restartable() as server, gradfold.connect(server.where) as client:
+    with checked_server() as server, gradfold.connect(server.address) as client:
         assert np.array_equal(add_one_in_each_step(client, np.zeros_like(weights), 1), weights + 1)
-        deletion = ctl("delete", f"--server={server.where}", f"--checkpoint-dir={store.url}", "job")
+        deletion = ctl(
+            "delete", f"--server={server.address}", f"--checkpoint-dir={store.url}", "job"
+        )
     assert deletion.returncode == 0, deletion.stderr
     assert not saved_steps(store) and first_step() == 0
     assert "WARNING" not in caplog.text
@@ -99,8 +101,8 @@ def test_a_store_that_is_down_costs_only_the_files_of_that_time(store, caplog):
 
 def test_an_export_replaces_a_file_only_with_force(store):
     file = f"{store.url}/model.safetensors"
-    with Restartable() as server, gradfold.connect(server.where) as client:
-        where = f"--server={server.where}"
+    with checked_server() as server, gradfold.connect(server.address) as client:
+        where = f"--server={server.address}"
         worker = Worker(client, "job", checkpoint_dir="").run(3)
         assert ctl("export", where, "job", file).stderr == ""
         worker.run(5)
@@ -115,8 +117,8 @@ def test_an_export_replaces_a_file_only_with_force(store):
 def test_an_interrupted_export_leaves_only_the_old_file(store, monkeypatch):
     monkeypatch.setenv("GRADFOLD_PYTHON", sys.executable)
     file, stored = f"{store.url}/model.safetensors", store.folder / "model.safetensors"
-    with Restartable() as server, gradfold.connect(server.where) as client:
-        where = f"--server={server.where}"
+    with checked_server() as server, gradfold.connect(server.address) as client:
+        where = f"--server={server.address}"
         Worker(client, "small", checkpoint_dir="").run(1)
         assert ctl("export", where, "small", file).stderr == ""
         old_content = stored.read_bytes()

@@ -7,8 +7,10 @@ from fractions import Fraction
 
 import pytest
 import ranks
+from harness import checked_server
 from proxy import Proxy
 from ranks import dist, torch
+from server import parse_address
 
 FLOATS = [torch.float32, torch.float64, torch.float16, torch.bfloat16]
 INTEGERS = [torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64]
@@ -184,7 +186,7 @@ def test_ranks_beside_the_server_are_its_workers(running, name):
 )
 def test_cut_connections_change_no_bit(seed, count):
     machines, draw, harms = [1, 2, 1], random.Random(seed), []
-    with ranks.Restartable() as server, Proxy(server.address) as proxy:
+    with checked_server() as server, Proxy(parse_address(server.address)) as proxy:
 
         def harm():
             """Waits for some traffic, so that the ranks make progress on a slow machine, too."""

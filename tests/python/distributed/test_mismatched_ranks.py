@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 import ranks
+from harness import checked_server, restart
 from proxy import Proxy
 from ranks import dist, torch
-from server import wait_until
+from server import parse_address, wait_until
 
 import gradfold
 from gradfold.distributed import _watchdog
@@ -207,18 +208,18 @@ def lose_a_server(folder, is_first, rank):
 
 @pytest.mark.parametrize("lost, is_first", [("main", True), ("main", False), ("shard", False)])
 def test_a_restarted_server_is_named_on_all_ranks(tmp_path, lost, is_first):
-    with ranks.Restartable() as main, ranks.Restartable() as shard:
-        both = f"{main.where},{shard.where}"
-        with gradfold.connect(both) as client, gradfold.connect(shard.where) as second:
+    with checked_server() as main, checked_server() as shard:
+        both = f"{main.address},{shard.address}"
+        with gradfold.connect(both) as client, gradfold.connect(shard.address) as second:
             client.create_job(gradfold.Part("job", "probe"), [], 1, internal=True)
             if "job" in second.jobs():
                 main, shard = shard, main  # the name of the job decides
             client.delete_job("job")
         server = main if lost == "main" else shard
 
-        def restart():
+        def restart_when_asked():
             if len(list(tmp_path.glob("ready*"))) == 3 and not (tmp_path / "restarted").exists():
-                server.restart()
+                restart(server)
                 if is_first:
                     ranks.await_file(tmp_path / "failed0")
                 (tmp_path / "restarted").touch()
@@ -228,11 +229,11 @@ def test_a_restarted_server_is_named_on_all_ranks(tmp_path, lost, is_first):
             functools.partial(lose_a_server, tmp_path, is_first),
             [2, 1],
             both,
-            meanwhile=restart,
+            meanwhile=restart_when_asked,
         )
         for error in errors:
-            assert f"the server {server.where} has lost the data" in error
-        with gradfold.connect(shard.where) as client:
+            assert f"the server {server.address} has lost the data" in error
+        with gradfold.connect(shard.address) as client:
             assert not client.jobs()
 
 
@@ -250,7 +251,7 @@ def end_before_the_other(folder, rank):
 
 
 def test_a_slow_rank_gets_its_last_result_after_the_other_has_ended(tmp_path):
-    with ranks.Restartable() as server, Proxy(server.address) as proxy:
+    with checked_server() as server, Proxy(parse_address(server.address)) as proxy:
 
         def disturb():
             if (tmp_path / "go").exists():
@@ -266,7 +267,7 @@ def test_a_slow_rank_gets_its_last_result_after_the_other_has_ended(tmp_path):
         results = ranks.run(
             functools.partial(end_before_the_other, tmp_path),
             [1, 1],
-            [server.where, proxy.address],
+            [server.address, proxy.address],
             meanwhile=disturb,
         )
     assert results == [[3.0]] * 2

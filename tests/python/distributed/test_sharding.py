@@ -9,10 +9,11 @@ import time
 
 import pytest
 import ranks
-from harness import list_of
+from harness import checked_server, list_of
 from processes import sha_of
 from proxy import Proxy
 from ranks import dist, torch
+from server import parse_address
 from test_collectives import generated, workers_of
 
 DDP = torch.nn.parallel.DistributedDataParallel
@@ -39,8 +40,8 @@ def test_each_server_sums_its_shard(servers, name):
 def test_collectives_stay_exact_while_any_connection_is_cut(seed, count):
     machines, draw, harms = [1, 2, 1], random.Random(seed), [0]
     with contextlib.ExitStack() as stack:
-        servers = [stack.enter_context(ranks.Restartable()) for _ in range(3)]
-        proxies = [stack.enter_context(Proxy(server.address)) for server in servers]
+        servers = [stack.enter_context(checked_server()) for _ in range(3)]
+        proxies = [stack.enter_context(Proxy(parse_address(server.address))) for server in servers]
 
         def harm():
             """Waits for some traffic, so that the ranks make progress on a slow machine, too."""

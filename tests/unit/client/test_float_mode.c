@@ -1,4 +1,4 @@
-/* Tests float_mode.h. */
+/* Tests float_mode.h. Needs the server of `gradfoldd --run`. */
 /* The floating-point mode of the program changes no result, and the library leaves the mode alone.
  * Each test computes in the default mode first, and compares the bits with those of other modes. */
 #include <setjmp.h>
@@ -11,6 +11,7 @@
 #include <float.h>
 #include <fpu_control.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #if defined(__x86_64__)
 #include <xmmintrin.h>
@@ -136,8 +137,6 @@ static void quantization_has_the_same_bits_in_each_mode(void **state)
 
 /* -- In the threads of communicators ----------------------------------------------------------- */
 
-static struct gradfoldd server;
-
 static gf_code submit_mean(gf_comm *comm, unsigned rank, gf_dtype format, struct arrays *arrays,
                            gf_collective **collective)
 {
@@ -161,7 +160,7 @@ static void run_collective(const gf_comm_member *members, const struct mode *mod
     for (unsigned rank = 0; rank < RANKS; rank++) {
         const struct mode *own_mode = rank == 0 ? mode : &default_mode;
         const gf_comm_options options = {.size = sizeof options,
-                                         .address = server.address,
+                                         .address = getenv("GRADFOLD_SERVER"),
                                          .job = "modes",
                                          .name = name,
                                          .rank = rank,
@@ -206,18 +205,6 @@ static void the_mode_of_one_rank_changes_no_mean_between_machines(void **state)
     assert_no_mode_matters(mean_of_machines, GF_I8_BLOCK);
 }
 
-static int start_server(void **state)
-{
-    (void)state;
-    return gradfoldd_start(&server, GRADFOLDD, false, (const char *const[]){NULL}) ? 0 : -1;
-}
-
-static int stop_server(void **state)
-{
-    (void)state;
-    return gradfoldd_stop(&server);
-}
-
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -225,5 +212,5 @@ int main(void)
         cmocka_unit_test(the_mode_of_one_rank_changes_no_mean_within_a_machine),
         cmocka_unit_test(the_mode_of_one_rank_changes_no_mean_between_machines),
     };
-    return cmocka_run_group_tests(tests, start_server, stop_server);
+    return cmocka_run_group_tests(tests, NULL, NULL);
 }

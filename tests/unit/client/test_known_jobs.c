@@ -1,4 +1,4 @@
-/* Tests lib/known_jobs.c with a real server. */
+/* Tests lib/known_jobs.c with the real server of `gradfoldd --run`. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -8,14 +8,11 @@
 #include <cmocka.h>
 
 #include "gradfold/gradfold.h"
-#include "gradfoldd.h"
-
-static struct gradfoldd server;
 
 static gf_client *connect_client(void)
 {
     gf_client *client = NULL;
-    assert_int_equal(gf_connect(server.address, NULL, &client, NULL), GF_OK);
+    assert_int_equal(gf_connect(NULL, NULL, &client, NULL), GF_OK);
     return client;
 }
 
@@ -76,22 +73,10 @@ static void a_job_that_was_created_anew_is_not_taken_for_the_old_one(void **stat
     gf_close(owner);
 }
 
-static int start_server(void **state)
-{
-    (void)state;
-    return gradfoldd_start(&server, GRADFOLDD, false, (const char *const[]){NULL}) ? 0 : -1;
-}
-
-static int stop_server(void **state)
-{
-    (void)state;
-    return gradfoldd_stop(&server);
-}
-
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_job_that_was_created_anew_is_not_taken_for_the_old_one),
     };
-    return cmocka_run_group_tests_name("client: known jobs", tests, start_server, stop_server);
+    return cmocka_run_group_tests_name("client: known jobs", tests, NULL, NULL);
 }
