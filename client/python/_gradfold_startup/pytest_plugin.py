@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-def gradfold_server() -> "Iterator[Server]":
+def gradfold_server(monkeypatch: pytest.MonkeyPatch) -> "Iterator[Server]":
     """A new gradfoldd for this test, with its addresses in GRADFOLD_SERVER and GRADFOLD_ADMIN.
 
     The user's token, secret and checkpoint folder are hidden during the test.
@@ -32,3 +32,5 @@ def gradfold_server() -> "Iterator[Server]":
         patch.setenv(env.SERVER, server.address)
         patch.setenv(env.ADMIN, server.admin_address)
         yield server
+        # If the test has changed one of these variables, a later undo() would bring ours back.
+        monkeypatch.undo()

@@ -225,6 +225,8 @@ class Server:
         for name, value in options.items():
             if value is not None:
                 texts[name.replace("_", "-")] = _option_text(value)
+        if texts["listen"] == "off":  # the default state belongs to a port
+            texts.setdefault("state-dir", str(self._directory / "state"))
         for name in ("listen", "admin"):
             texts[name] = ",".join(self._reserve(address) for address in texts[name].split(","))
         self._identity = Path(texts["identity"])

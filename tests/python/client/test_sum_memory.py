@@ -3,6 +3,7 @@
 import concurrent.futures
 import copy
 import pickle
+import sys
 import weakref
 
 import numpy as np
@@ -60,7 +61,8 @@ def test_a_dropped_sum_gives_its_memory_to_the_next_even_if_it_was_changed(clien
     job = client.create_job(name, gradients_of(0), 1)
     first = sums_of(client, job, 0)["large"]
     address = address_of(first)
-    first.flags.writeable = False
+    for is_writeable in False, True, False:
+        first.flags.writeable = is_writeable
     del first
     competitors = [np.empty(LARGE, np.float32) for _ in range(8)]  # they would get freed memory
     second = sums_of(client, job, 1)["large"]
@@ -69,10 +71,18 @@ def test_a_dropped_sum_gives_its_memory_to_the_next_even_if_it_was_changed(clien
     assert second.flags.writeable
 
 
+def test_dropping_a_sum_runs_no_python_that_could_swallow_an_interrupt(client, name):
+    sums, events = sums_of(client, client.create_job(name, gradients_of(0), 1), 0), []
+    sys.setprofile(lambda frame, event, argument: events.append(event))
+    del sums
+    sys.setprofile(None)
+    assert "call" not in events
+
+
 @pytest.mark.parametrize("end", ["close", "delete_job", "end_job"])
 def test_spare_memory_is_freed_with_its_job_or_client(client, name, end):
     job = client.create_job(name, gradients_of(0), 1)
-    memory = weakref.ref(sums_of(client, job, 0)["large"].base._memory.owner)
+    memory = weakref.ref(sums_of(client, job, 0)["large"].base.memory.owner)
     assert memory() is not None
     getattr(client, end)(*[] if end == "close" else [name])
     assert memory() is None

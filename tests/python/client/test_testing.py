@@ -120,6 +120,16 @@ def test_a_killed_server_keeps_its_ports_and_returns_with_its_jobs():
             server.start()
 
 
+def test_a_server_without_a_port_returns_with_its_jobs():
+    with gradfold.testing.server(listen="off") as server:
+        with gradfold.connect(server.address) as client:
+            client.create_job("kept", {"w": np.zeros(1, np.float32)}, 1)
+        server.kill()
+        server.start()
+        with gradfold.connect(server.address) as client:
+            assert client.jobs() == ["kept"]
+
+
 def test_a_server_outlives_the_thread_that_has_started_it():
     with contextlib.ExitStack() as stack:
         with concurrent.futures.ThreadPoolExecutor(1) as pool:
@@ -202,6 +212,10 @@ def test_with_the_fixture(gradfold_server, monkeypatch, repetition):
     with gradfold.connect() as client:
         assert client.jobs() == []
         client.create_job("job", {{"weight": numpy.ones(2, "float32")}}, world_size=1)
+
+def test_with_its_own_changes(monkeypatch, gradfold_server):
+    monkeypatch.setenv("GRADFOLD_SERVER", "changed")
+    monkeypatch.setenv("GRADFOLD_TOKEN", "wrong")
 
 def test_afterwards():
     assert USER.items() <= os.environ.items()

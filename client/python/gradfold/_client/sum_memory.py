@@ -9,6 +9,7 @@ one small array. A program that keeps one of them keeps at most _BLOCK_BYTES_MAX
 """
 
 import collections
+import ctypes
 import math
 import operator
 import weakref
@@ -30,38 +31,40 @@ def _address(array: NDArray[Any]) -> int:
     return address_of(ffi.from_buffer(array))
 
 
-class _Memory(NamedTuple):
-    """The memory for the sum of one node. The program never gets `owner` itself."""
+class _Memory(weakref.ref[Any]):
+    """The memory for the sum of one node, as a weak reference to its last lease.
 
-    owner: NDArray[Any]
-    interface: dict[str, Any]
-
-
-class Spares(dict[int, _Memory]):
-    """The memory of at most one dropped sum for each node id of a job's part.
-
-    A pull pops an entry, and a lease sets one. Both are atomic, so threads need no lock.
+    The end of that lease puts this object into the node's spare place. That runs no code in
+    Python, which could swallow a KeyboardInterrupt.
     """
 
+    __slots__ = ("owner",)
+    owner: NDArray[np.uint8]
 
-class _Lease:
-    """NumPy keeps the object whose interface it has used, and all views keep the first array."""
 
-    __slots__ = ("__array_interface__", "_memory", "_node_id", "_spares")
+class Spares(collections.defaultdict[int, collections.deque[_Memory]]):
+    """For each node id of a job's part, a place for the memory of one dropped sum.
 
-    def __init__(self, memory: _Memory, node_id: int, spares: "weakref.ref[Spares]"):
-        self._memory = memory
-        self._node_id = node_id
-        self._spares = spares
-        self.__array_interface__ = memory.interface
+    A pull pops the memory, and a lease appends it. Both are atomic, so threads need no lock.
+    """
 
-    def __del__(self) -> None:
-        spares = self._spares()
-        if spares is not None:
-            spares[self._node_id] = self._memory
+    def __init__(self) -> None:
+        super().__init__(lambda: collections.deque(maxlen=1))
 
-    def __reduce__(self) -> Any:
-        raise TypeError("cannot copy the base of a sum: copy the sum itself")
+
+def _lease(place: collections.deque[_Memory], bytes_type: Any) -> Any:
+    """Returns a buffer, which NumPy keeps alive for an array and all its views."""
+    try:
+        owner = place.pop().owner
+    except IndexError:
+        owner = None
+    # A job that was deleted and created again can have other nodes.
+    if owner is None or len(owner) != bytes_type._length_:
+        owner = np.empty(bytes_type._length_, np.uint8)
+    lease = bytes_type.from_buffer(owner)
+    lease.memory = _Memory(lease, place.append)
+    lease.memory.owner = owner
+    return lease
 
 
 class SparesOfClient:
@@ -98,7 +101,7 @@ class SumMaker:
     """Makes an uninitialized array for each of some nodes, none of which may be quantized."""
 
     def __init__(self, ids: Sequence[int], nodes: Sequence[Node]):
-        self._large: list[tuple[int, tuple[int, ...], Any]] = []
+        self._large: list[tuple[int, tuple[int, ...], Any, Any]] = []
         self._single: list[tuple[tuple[int, ...], Any]] = []
         self._blocks: list[_Block] = []
         large_places, single_places, row_places = [], [], []
@@ -109,7 +112,8 @@ class SumMaker:
             dtype = NUMPY[name]
             sum_bytes = math.prod(shape) * dtype.itemsize
             if sum_bytes > _BLOCK_BYTES_MAX:
-                self._large += [(ids[place], shape, dtype) for place in places]
+                bytes_type = ctypes.c_ubyte * sum_bytes
+                self._large += [(ids[place], shape, dtype, bytes_type) for place in places]
                 large_places += places
             elif len(places) == 1 or not shape or sum_bytes == 0:  # a row would be no array
                 self._single += len(places) * [(shape, dtype)]
@@ -130,15 +134,10 @@ class SumMaker:
         """Returns the arrays in the order of the nodes, and their addresses."""
         sums: list[NDArray[Any]] = []
         addresses: list[int] = []
-        spares_reference = weakref.ref(spares)
-        for node_id, shape, dtype in self._large:
-            memory = spares.pop(node_id, None)
-            # A job that was deleted and created again can have other nodes.
-            if memory is None or memory.owner.shape != shape or memory.owner.dtype != dtype:
-                owner = np.empty(shape, dtype)
-                memory = _Memory(owner, owner.__array_interface__)
-            sums.append(np.asarray(_Lease(memory, node_id, spares_reference)))
-            addresses.append(memory.interface["data"][0])
+        for node_id, shape, dtype, bytes_type in self._large:
+            lease = _lease(spares[node_id], bytes_type)
+            sums.append(np.ndarray(shape, dtype, lease))
+            addresses.append(ctypes.addressof(lease))
         for shape, dtype in self._single:
             sums.append(np.empty(shape, dtype))
             addresses.append(_address(sums[-1]))
