@@ -4,6 +4,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/bulk_copy.h"
 #include "base/checked.h"
 #include "base/shape.h"
 #include "lib/spec.h"
@@ -264,11 +265,14 @@ static gf_code pull_show(struct pull_request *pull, struct link *link,
 static void pull_copy(struct pull_request *pull, const struct mapping *segment,
                       const Gradfold__V1__TensorList *sums)
 {
+    uint64_t total_bytes = 0;
+    for (size_t i = 0; i < pull->n; i++)
+        total_bytes += pull->gradients[i].bytes;
     for (size_t i = 0; i < pull->n; i++) {
         const gf_gradient *to = &pull->gradients[i];
         const uint8_t *from = sum_in(segment, sums, i);
         if (to->bytes > 0 && from != NULL)
-            memcpy(to->data, from, to->bytes);
+            bulk_copy(to->data, from, to->bytes, total_bytes);
         else if (to->bytes > 0)
             memset(to->data, 0, to->bytes);
     }

@@ -12,6 +12,7 @@
 #include <xxhash.h>
 
 #include "base/body_hash.h"
+#include "base/bulk_copy.h"
 #include "base/checked.h"
 #include "base/shape.h"
 #include "lib/buffer.h"
@@ -82,7 +83,7 @@ static void push_move_body(struct push_request *push, uint8_t *to)
 {
     uint8_t *at = to;
     for (size_t i = 0; i < push->n_body; at += push->body[i++].iov_len)
-        memcpy(at, push->body[i].iov_base, push->body[i].iov_len);
+        bulk_copy(at, push->body[i].iov_base, push->body[i].iov_len, push->body_bytes);
     push->body[0] = (struct iovec){to, push->body_bytes};
     push->n_body = 1;
 }
