@@ -2,6 +2,7 @@
 
 #include "core/elastic/placements.h"
 #include "core/elastic/presence.h"
+#include "core/elastic/server_choice.h"
 #include "core/rounds/memory.h"
 #include "core/state.h"
 
@@ -17,6 +18,7 @@ enum {
     NEW_SAVER_FACTOR = 4, /* a worker's first save counts as at most so many of the job's last */
     /* A state with AdamW has the bytes of 3 gradients, and rounding shrinks a push to a quarter. */
     SAVE_PUSHES_MAX = 16,
+    SAVE_PUSHES_MIN = 3,
     INTERVAL_MS_MIN = 250 /* a save of a tiny state costs more than its upload shows */
 };
 
@@ -56,8 +58,17 @@ static unsigned count_votes(const struct elastic_job *elastic, uint64_t hash)
     return n;
 }
 
-/* Of the states with the fewest NaNs, the one with most votes. Of its workers, the one with the
- * fastest link. NULL: no worker that has voted waits. */
+/* A save over a slow link can take longer than a micro-batch. The saver then misses its share of the
+ * step, and with one micro-batch for each worker, that doubles the step. */
+static bool saves_sooner(const struct worker *worker, const struct worker *other)
+{
+    if (worker_is_beside_coordinator(worker) != worker_is_beside_coordinator(other))
+        return worker_is_beside_coordinator(worker);
+    return worker->status.push_ms < other->status.push_ms;
+}
+
+/* Of the states with the fewest NaNs, the one with most votes. Of its workers, the one that saves
+ * soonest. NULL: no worker that has voted waits. */
 static struct worker *leading_voter(const struct elastic_job *elastic)
 {
     struct worker *best = NULL;
@@ -69,7 +80,7 @@ static struct worker *leading_voter(const struct elastic_job *elastic)
         if (best == NULL || worker->state.non_finite < best->state.non_finite)
             best = worker;
         else if (worker->state.hash == best->state.hash)
-            best = worker->status.push_ms < best->status.push_ms ? worker : best;
+            best = saves_sooner(worker, best) ? worker : best;
         else if (worker->state.non_finite == best->state.non_finite &&
                  count_votes(elastic, worker->state.hash) > count_votes(elastic, best->state.hash))
             best = worker;
@@ -87,6 +98,11 @@ static bool may_vote_later(const struct worker *worker)
            worker->position.step < elastic->save.position.step;
 }
 
+static bool keeps_up(const struct worker *worker)
+{
+    return worker->position.step + 1 >= worker->elastic->save.position.step;
+}
+
 /* The number of workers whose vote is worth a wait. A worker that is far behind would delay each
  * checkpoint, so it counts only if no later checkpoint can repair a wrong winner. */
 static unsigned count_missing_votes(const struct core *core, const struct elastic_job *elastic,
@@ -95,10 +111,9 @@ static unsigned count_missing_votes(const struct core *core, const struct elasti
     unsigned missing = 0;
     for (size_t i = 0; i < elastic->n_workers; i++) {
         const struct worker *worker = worker_at(elastic, i);
-        const bool keeps_up = worker->position.step + 1 >= elastic->save.position.step;
         const bool is_awaited_for_result = is_long && worker_is_responsive(worker, core->now_ms);
         if (may_vote_later(worker))
-            missing += has_new_nans || keeps_up || is_awaited_for_result;
+            missing += has_new_nans || keeps_up(worker) || is_awaited_for_result;
     }
     return missing;
 }
@@ -126,13 +141,30 @@ static bool vote_is_over(const struct core *core, const struct worker *leader)
     return voted + missing < VOTERS_MIN || count_votes(elastic, leader->state.hash) > 1;
 }
 
+/* The wait for a worker beside the coordinator is never longer than the leader's save would be. */
+static bool awaits_better_saver(const struct core *core, const struct worker *leader)
+{
+    const struct elastic_job *elastic = leader->elastic;
+    const uint64_t wait_ms = least((uint64_t)leader->status.push_ms * SAVE_PUSHES_MIN, VOTE_MS);
+    if (!worker_has_position(leader) || worker_is_beside_coordinator(leader) ||
+        core->now_ms >= elastic->save.ordered_ms + wait_ms)
+        return false;
+    for (size_t i = 0; i < elastic->n_workers; i++) {
+        const struct worker *worker = worker_at(elastic, i);
+        if (worker_is_beside_coordinator(worker) && may_vote_later(worker) && keeps_up(worker))
+            return true;
+    }
+    return false;
+}
+
 static void choose_saver(struct core *core, struct elastic_job *elastic)
 {
     struct save_order *save = &elastic->save;
     struct worker *leader = leading_voter(elastic);
     if (leader == NULL)
         return;
-    if (save->stage == SAVE_VOTING && !vote_is_over(core, leader))
+    if (save->stage == SAVE_VOTING &&
+        (!vote_is_over(core, leader) || awaits_better_saver(core, leader)))
         return;
     /* A late voter replaces the winner only with fewer NaNs. Any other change would restart the
      * upload again and again. */

@@ -4,8 +4,8 @@
  *    it. A job has one order at a time.
  * 2. Each worker reports the hash of its state. The first hash that two workers report wins. With
  *    fewer than three workers, or after a timeout, any hash does. Fewer NaNs always win.
- * 3. One worker with that hash uploads its state. Those that agree compute meanwhile. The others
- *    wait, and then load the checkpoint.
+ * 3. One worker with that hash uploads its state, if possible one on the coordinator's machine.
+ *    Those that agree compute meanwhile. The others wait, and then load the checkpoint.
  * 4. The checkpoint is committed when its step has a mean, because then the state has given finite
  *    gradients. It is committed at once if it is a result, if it is the first after a restart of
  *    the timer, or if an export or a leaving worker waits for it.

@@ -54,6 +54,12 @@ const struct server_path *worker_path_to(const struct worker *worker, uint32_t s
     return NULL;
 }
 
+bool worker_is_beside_coordinator(const struct worker *worker)
+{
+    const struct server_path *path = worker_path_to(worker, COORDINATOR_ID);
+    return path != NULL && path->is_local;
+}
+
 /* 0 stands for an unknown time. */
 static uint64_t shorter_time(uint64_t a, uint64_t b)
 {
@@ -86,8 +92,7 @@ static uint64_t shortest_exchange_ms(const struct elastic_job *elastic, uint64_t
  * a step in which all would wait for a slow server. */
 static bool shows_good_link(const struct worker *worker, uint64_t shortest_ms)
 {
-    const struct server_path *to_coordinator = worker_path_to(worker, COORDINATOR_ID);
-    if (to_coordinator != NULL && to_coordinator->is_local)
+    if (worker_is_beside_coordinator(worker))
         return true;
     return worker->exchange_ms != 0 &&
            worker->exchange_ms <= UNFAIR_SHARES * shortest_ms + NOISE_US / 1000;

@@ -29,4 +29,7 @@ bool worker_lists_server(const struct worker *worker, uint32_t server);
 /* server 0: the coordinator. NULL: the worker cannot use the server. */
 const struct server_path *worker_path_to(const struct worker *worker, uint32_t server);
 
+/* Is the worker on the coordinator's machine? */
+bool worker_is_beside_coordinator(const struct worker *worker);
+
 bool server_is_listed(const uint32_t *servers, size_t n, uint32_t server);

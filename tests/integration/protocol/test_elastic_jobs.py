@@ -521,6 +521,20 @@ class Votes(ElasticCase):
         orders = [self.vote(1, 9, non_finite=1), self.vote(2, 9, non_finite=1), self.vote(0, 2)]
         self.assertEqual(orders, [wire.CONTINUE, wire.CONTINUE, wire.SAVE])
 
+    def test_a_worker_beside_the_coordinator_saves_even_if_it_votes_last(self):
+        local = {"paths": [wire.new("ServerPath", server=0, is_local=True)], "push_ms": 9000}
+        self.claim(0, wire.WANT_NOTHING, self.workers[0], **local)
+        far = self.send_claim(1, wire.WANT_STEP, self.workers[1], state_hash=2, push_ms=8000)
+        self.assertEqual(self.vote(2, 2, push_ms=8000), wire.CONTINUE)
+        self.assertEqual(self.vote(0, 2, **local), wire.SAVE)
+        self.assertEqual(self.workers[1].wait(far).result.order, wire.START)
+
+    def test_a_short_save_does_not_wait_for_a_worker_beside_the_coordinator(self):
+        paths = [wire.new("ServerPath", server=0, is_local=True)]
+        self.claim(0, wire.WANT_NOTHING, self.workers[0], paths=paths)
+        self.vote(1, 2)
+        self.assertEqual(self.vote(2, 2), wire.SAVE)
+
     def test_the_order_lapses_if_its_saver_is_unresponsive(self):
         self.vote(0, 2)
         self.assertEqual(self.vote(1, 2, presence_ms=1), wire.SAVE)
