@@ -140,6 +140,8 @@ static struct step_costs costs_of_last_step(const gf_loop *loop)
                                .exchange_s = (double)exchange_us / 1e6,
                                .update_s = (double)lap_us[TIME_UPDATE] / 1e6,
                                .gradient_bytes = work->layout.offsets[work->layout.n_gradients],
+                               .planned_steps = work->planned_steps,
+                               .steps_done = work->steps_done,
                                .microbatches = work->microbatches,
                                .workers = work->n_workers,
                                .local_steps = work->local_steps,

@@ -14,7 +14,8 @@ enum {
     MICROBATCHES_MIN = 4,         /* so that further workers can join */
     USUAL_REPLICAS = 4,           /* of a Trainer with local steps */
     LOCAL_STEPS_MIN = 8,
-    LOCAL_STEPS_MAX = 32 /* more have not been tried */
+    LOCAL_STEPS_MAX = 32, /* more cost too much loss */
+    ROUNDS_MIN = 30       /* as in gradfold/_elastic/local_rounds.py */
 };
 
 static double larger_of(double a, double b)
@@ -53,19 +54,32 @@ static double step_with_microbatches_s(const struct step_costs *costs, uint32_t 
            for_share(costs, microbatches, costs->adding_s);
 }
 
+/* The most local steps with which the training surely has enough rounds. */
+static double most_local_steps(const struct step_costs *costs)
+{
+    /* A Trainer that reads a stream plans a round for each step, so that plan is too large. */
+    const double steps = costs->local_steps > 1
+                             ? (double)costs->steps_done * costs->local_steps
+                             : larger_of((double)costs->planned_steps, (double)costs->steps_done);
+    return steps / ROUNDS_MIN < LOCAL_STEPS_MAX ? steps / ROUNDS_MIN : LOCAL_STEPS_MAX;
+}
+
 /* Sets *local_steps to the fewest that make the exchange small. */
 static double step_with_local_steps_s(const struct step_costs *costs, uint32_t *local_steps)
 {
     const uint32_t present = costs->local_steps > 1 ? costs->local_steps : 1;
+    const double most = most_local_steps(costs);
     const double computing_s = for_share(costs, costs->microbatches, costs->microbatch_s);
     const double once_s =
         costs->exchange_s + for_share(costs, costs->microbatches, costs->adding_s);
     *local_steps = LOCAL_STEPS_MIN;
-    if (costs->workers == 1 || present >= LOCAL_STEPS_MAX)
+    if (costs->workers == 1 || most < LOCAL_STEPS_MIN)
         return costs->step_s;
-    while (*local_steps < LOCAL_STEPS_MAX &&
+    while (2 * *local_steps <= most &&
            once_s * present / *local_steps > EXCHANGE_SHARE_MAX * computing_s)
         *local_steps *= 2;
+    if (*local_steps <= present)
+        return costs->step_s;
     return shared_step_s(costs) - once_s + once_s * present / *local_steps;
 }
 

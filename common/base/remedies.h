@@ -16,6 +16,8 @@ struct step_costs {
     double exchange_s;   /* sending a sum and receiving the mean */
     double update_s;     /* the program's time outside of the micro-batches */
     uint64_t gradient_bytes;
+    uint64_t planned_steps; /* of the job; 0: unknown */
+    uint64_t steps_done;
     uint32_t microbatches;
     uint32_t workers;
     uint32_t local_steps; /* in a step of the job; 0: as 1 */

@@ -136,6 +136,8 @@ static void add_remedies(const struct team *team, struct outlook *outlook)
                                      .exchange_s = longest_exchange_s(team),
                                      .update_s = outlook->times.phase_s[TIME_UPDATE],
                                      .gradient_bytes = fastest->mean_bytes,
+                                     .planned_steps = team->elastic->planned_steps,
+                                     .steps_done = elastic_job_steps_done(team->elastic),
                                      .microbatches = team->elastic->spec.microbatches,
                                      .workers = team->n,
                                      .local_steps = fastest->local_steps,

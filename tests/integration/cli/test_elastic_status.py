@@ -128,16 +128,20 @@ class ElasticStatus(Case):
 
     def test_settings_that_would_help_are_named_with_their_gain(self):
         # Two workers share 16 micro-batches of 0.25 s, so a step computes for 2 s.
-        for adding_s, sending_s, local_steps, expected in (
-            (0, 0.1, 0, {}),
-            (0, 1, 0, {"--rounding fine": 25, "--local-steps 8": 29}),
-            (0, 8, 0, {"--rounding fine": 60, "--local-steps 16": 75, "alone": 60}),
-            (0, 2, 8, {"--rounding fine": 37, "--local-steps 32": 38}),
-            (0, 2, 32, {"--rounding fine": 37}),
-            (1, 0, 0, {"--microbatches 4": 60, "--local-steps 16": 75, "alone": 60}),
+        for adding_s, sending_s, local_steps, planned, done, expected in (
+            (0, 0.1, 0, 1000, 2, {}),
+            (0, 1, 0, 1000, 2, {"--rounding fine": 25, "--local-steps 8": 29}),
+            (0, 8, 0, 1000, 2, {"--rounding fine": 60, "--local-steps 16": 75, "alone": 60}),
+            (0, 8, 0, 479, 2, {"--rounding fine": 60, "--local-steps 8": 70, "alone": 60}),
+            (0, 8, 0, 239, 2, {"--rounding fine": 60, "alone": 60}),
+            (0, 8, 0, 0, 2, {"--rounding fine": 60, "alone": 60}),
+            (0, 2, 8, 1000, 2, {"--rounding fine": 37}),
+            (0, 2, 8, 1000, 120, {"--rounding fine": 37, "--local-steps 32": 38}),
+            (0, 2, 32, 1000, 120, {"--rounding fine": 37}),
+            (1, 0, 0, 1000, 2, {"--microbatches 4": 60, "--local-steps 16": 75, "alone": 60}),
         ):
-            training = self.start(microbatches=16)
-            training.train(2)
+            training = self.start(microbatches=16, planned_steps=planned)
+            training.train(done)
             self.until_status("no workers for ")
             seconds = [2 + 8 * adding_s, sending_s, 0, 0, 0]
             times = {"microbatch_us": 250_000, "program_us": 250_000, "adding_us": adding_s * 10**6}

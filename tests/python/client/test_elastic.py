@@ -389,11 +389,14 @@ def test_a_slow_link_gets_one_warning_that_names_rounding_and_local_steps(far, n
             with gradfold.connect(proxy.address, shared_memory=False) as client:
                 state = {"sum": np.zeros(1, "f4")}
                 loop = gradfold.ElasticLoop(client, name, state, gradient, 4)
-                for _ in loop.steps(16):
+                for step in loop.steps(1000):  # a short job gets no advice of local steps
                     for index in loop.microbatches():
                         time.sleep(0.1)
                         loop.push(index, gradient)
                     state["sum"] += loop.mean()[0, 0]
+                    if step >= 15:
+                        break
+                loop.finish()
 
     with concurrent.futures.ThreadPoolExecutor(2) as pool:
         list(pool.map(work, range(2)))
