@@ -5,26 +5,33 @@ micro-batch, and a step of the loop is a round. No state belongs to a machine, s
 same bits for any workers and faults. docs/slow-links.md says when it pays.
 
 1. A replica begins with the shared weights, and makes some steps of Adam on its own data.
-2. Adam's first moment begins at zero in each round.
+2. A replica has no momentum, so the script's beta1 is not used. A first moment that restarted in
+   each round would give the first of 8 batches 14 times the weight of the last.
 3. The second moment of a matrix begins as the product of its means of rows and columns, as in
    Adafactor (Shazeer and Stern, arXiv 1804.04235). Only those means travel.
-4. All workers apply the replicas' mean change with Nesterov's momentum.
+4. All workers apply the replicas' mean change with Nesterov's momentum, which takes the place of
+   the script's first moment.
 """
 
 import contextlib
 import copy
 import inspect
+import math
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 
+from gradfold._elastic import local_rounds
 from gradfold._torch_utils import optimizers
 
 __all__ = ["LocalSteps", "Replica"]
 
-_OUTER_MOMENTUM = 0.5  # DiLoCo's 0.9 learns less in a training of few rounds
+_OUTER_MOMENTUM = 2 / 3  # 0.5 learns less from scratch, and 0.75 learns less in few rounds
+# The outer momentum triples each change, and a quarter of the batch halves Adam's mean step. So
+# with this share of the learning rate, four replicas move about as far as the plain script.
+_RATE_SHARE = 0.7
 
 
 def _factors_of(moment: torch.Tensor) -> list[torch.Tensor]:
@@ -56,15 +63,83 @@ def _step_scheduler(scheduler: Any) -> None:
 
 
 def _objections(optimizer: Any, scheduler: Any) -> Iterator[str]:
-    if type(optimizer) not in (torch.optim.Adam, torch.optim.AdamW):
-        yield f"they need PyTorch's Adam or AdamW, and the optimizer is {type(optimizer).__name__}"
+    kind = type(optimizer)
+    if kind not in (torch.optim.Adam, torch.optim.AdamW):
+        yield (
+            f"the optimizer is {kind.__module__}.{kind.__qualname__}. Use torch.optim.Adam or "
+            "torch.optim.AdamW, which in a Trainer is optim='adamw_torch'"
+        )
     for option in ("amsgrad", "differentiable"):
         if any(group.get(option) for group in optimizer.param_groups):
-            yield f"the optimizer has {option}=True"
+            yield f"the optimizer has {option}=True. Set {option}=False"
     if optimizers.has_step_hooks(optimizer):
-        yield "the optimizer has hooks, and its step() would not be called"
+        yield "the optimizer has hooks, and its step() would not be called. Remove the hooks"
     if scheduler is not None and "metrics" in inspect.signature(scheduler.step).parameters:
-        yield f"the scheduler {type(scheduler).__name__} follows a metric"
+        yield (
+            f"the scheduler {type(scheduler).__name__} follows a metric. Use a schedule that "
+            "depends only on the step"
+        )
+
+
+def _trained_weights(optimizer: Any) -> dict[torch.Tensor, dict[str, Any]]:
+    """Returns the group of each weight. A tied weight that is listed twice counts once."""
+    groups: dict[torch.Tensor, dict[str, Any]] = {}
+    for group in optimizer.param_groups:
+        for weight in group["params"]:
+            if weight.requires_grad:
+                groups.setdefault(weight, group)
+    return groups
+
+
+class _LocalWeight:
+    """A weight of the model, with what a replica needs to train it."""
+
+    def __init__(
+        self, weight: torch.Tensor, group: Mapping[str, Any], factors: Sequence[torch.Tensor]
+    ) -> None:
+        self._weight, self._group = weight, group
+        self._start = weight.detach().clone()
+        self._moment = _moment_of(factors, weight.shape)
+        # In 16 bits, most of a step would be rounded away. Any other weight is its own master,
+        # and not an alias of it, because a script may give it new memory with `weight.data = ...`.
+        is_precise = weight.dtype == self._moment.dtype
+        self._master = weight if is_precise else weight.detach().to(self._moment.dtype)
+
+    def _take_changes_of_script(self) -> None:
+        """The script may have changed the weight since the last step, for example to clamp it."""
+        if self._master is not self._weight:
+            is_unchanged = self._master.to(self._weight.dtype) == self._weight
+            self._master = self._master.where(is_unchanged, self._weight)
+
+    def step(self, count: int) -> None:
+        """Makes Adam's step number `count` with beta1 = 0, if the weight has a gradient."""
+        weight, group = self._weight, self._group
+        if weight.grad is None:
+            return
+        self._take_changes_of_script()
+        master, gradient = self._master, weight.grad.to(self._moment.dtype)
+        weight.grad = None
+        rate, beta2, decay = float(group["lr"]), float(group["betas"][1]), group["weight_decay"]
+        if group["maximize"]:
+            gradient = -gradient
+        if decay and group["decoupled_weight_decay"]:
+            # After the outer momentum, the weights decay as fast as in the plain script.
+            master.mul_(1 - rate * decay * (1 - _OUTER_MOMENTUM))
+        elif decay:
+            gradient = gradient.add(master, alpha=decay)
+        self._moment.mul_(beta2).addcmul_(gradient, gradient, value=1 - beta2)
+        scale = self._moment.sqrt().div_(math.sqrt(1 - beta2**count)).add_(group["eps"])
+        master.addcdiv_(gradient, scale, value=-rate * _RATE_SHARE)
+        if master is not weight:
+            weight.copy_(master)
+
+    def end(self) -> tuple[torch.Tensor, list[torch.Tensor]]:
+        """Restores the weight. Returns its change, and the factors of its second moment."""
+        self._take_changes_of_script()
+        change = self._start.to(self._master.dtype) - self._master
+        self._weight.copy_(self._start)
+        self._weight.grad = None
+        return change, _factors_of(self._moment)
 
 
 class Replica:
@@ -76,45 +151,13 @@ class Replica:
     """
 
     def __init__(self, optimizer: Any, scheduler: Any, state: Mapping[str, Any]) -> None:
-        self._optimizer, self._scheduler = optimizer, scheduler
+        self._scheduler = scheduler
         self._shared_steps: int = state["steps"]
         self.steps = 0
         self.result: dict[str, Any] | None = None
-        self._weights = _trained_weights(optimizer)
-        self._starts = [weight.detach().clone() for weight in self._weights]
-        # In 16 bits, most of a step would be rounded away. Other weights share their memory.
-        self._masters = [
-            weight.detach().to(velocity.dtype)
-            for weight, velocity in zip(self._weights, state["velocities"])
-        ]
-        masters = dict(zip(self._weights, self._masters))
-        groups = [
-            {"params": [masters[weight] for weight in group["params"] if weight in masters]}
-            for group in optimizer.param_groups
-        ]
-        self._adam = torch.optim.Adam(groups)
-        for master, factors in zip(self._masters, state["second_moments"]):
-            self._adam.state[master] = {
-                "step": torch.tensor(float(self._shared_steps), device="cpu"),
-                "exp_avg": torch.zeros_like(master),
-                "exp_avg_sq": _moment_of(factors, master.shape),
-            }
-
-    def _take_options(self) -> None:
-        for local, group in zip(self._adam.param_groups, self._optimizer.param_groups):
-            betas = tuple(float(beta) for beta in group["betas"])
-            # Adam corrects the bias of both moments by one count, but the first one is younger.
-            all_steps = self._shared_steps + self.steps
-            correction = (1 - betas[0] ** all_steps) / (1 - betas[0] ** self.steps)
-            is_decoupled = group["decoupled_weight_decay"]
-            local.update(
-                lr=float(group["lr"]) * correction,
-                betas=betas,
-                eps=group["eps"],
-                maximize=group["maximize"],
-                decoupled_weight_decay=is_decoupled,
-                weight_decay=group["weight_decay"] / (correction if is_decoupled else 1),
-            )
+        self._groups = _trained_weights(optimizer)
+        pairs = zip(self._groups.items(), state["second_moments"], strict=True)
+        self._weights = [_LocalWeight(weight, group, factors) for (weight, group), factors in pairs]
 
     @torch.no_grad()
     def step(self) -> None:
@@ -122,36 +165,19 @@ class Replica:
 
         If you clip gradients of weights that the optimizer lacks, also call `model.zero_grad()`.
         """
-        self.steps += any(weight.grad is not None for weight in self._weights)
-        for weight, master in zip(self._weights, self._masters):
-            master.grad = None if weight.grad is None else weight.grad.to(master.dtype)
-            weight.grad = None
-        if self.steps > 0:
-            self._take_options()
-            self._adam.step()
-        self._adam.zero_grad()
-        for weight, master in zip(self._weights, self._masters):
-            if master.dtype != weight.dtype:
-                weight.copy_(master)
+        self.steps += any(weight.grad is not None for weight in self._groups)
+        for weight in self._weights:
+            weight.step(self._shared_steps + self.steps)
         _step_scheduler(self._scheduler)
 
     @torch.no_grad()
     def _end(self) -> None:
         """Frees each weight's memory before it takes more for the next."""
         self.result = {"changes": [], "second_moments": []}
-        for weight, master in zip(self._weights, self._masters):
-            start, moments = self._starts.pop(0), self._adam.state.pop(master)
-            self.result["changes"].append(start.to(master.dtype) - master)
-            self.result["second_moments"].append(_factors_of(moments["exp_avg_sq"]))
-            weight.copy_(start)
-            weight.grad = None
-        self._masters.clear()
-        self._adam.param_groups.clear()
-
-
-def _trained_weights(optimizer: Any) -> list[torch.Tensor]:
-    weights = (weight for group in optimizer.param_groups for weight in group["params"])
-    return [weight for weight in weights if weight.requires_grad]
+        while self._weights:
+            change, factors = self._weights.pop(0).end()
+            self.result["changes"].append(change)
+            self.result["second_moments"].append(factors)
 
 
 class LocalSteps:
@@ -169,14 +195,14 @@ class LocalSteps:
                 loop.push(index, replica.result)
             local.update(loop.mean(), steps=8)
 
-    Local steps change the training, so compare the loss. A step may change nothing but the
-    optimizer's weights: no running statistics of BatchNorm, and no scale of a GradScaler. A worker
-    needs memory for two more copies of the trained weights than with plain Adam, and with weights
-    of 16 bits, the moments and a further copy are float32.
+    Local steps change the training, so compare the loss, and give it at least 30 rounds. A step may
+    change nothing but the optimizer's weights: no running statistics of BatchNorm, and no scale of
+    a GradScaler. A worker needs memory for one more copy of the trained weights than with plain
+    Adam. With weights of 16 bits, it keeps one copy in 16 bits and three in float32.
 
     Args:
-        optimizer: A `torch.optim.Adam` or `AdamW`. Only its weights and options are used. Do not
-            call its `step()`.
+        optimizer: A `torch.optim.Adam` or `AdamW`. Only its weights and options are used, and
+            its beta1 is ignored. Do not call its `step()`.
         scheduler: Sets the optimizer's rate for each local step, or None.
 
     Attributes:
@@ -189,9 +215,9 @@ class LocalSteps:
 
     def __init__(self, optimizer: torch.optim.Optimizer, scheduler: Any = None) -> None:
         for objection in _objections(optimizer, scheduler):
-            raise TypeError(f"cannot make local steps: {objection}")
+            raise TypeError(f"cannot make local steps: {objection}, or train without local steps")
         self._optimizer, self._scheduler = optimizer, scheduler
-        self._weights = _trained_weights(optimizer)
+        self._weights = list(_trained_weights(optimizer))
         self._steps = 0
         self._velocities = [
             weight.new_zeros(weight.shape, dtype=torch.promote_types(weight.dtype, torch.float32))
@@ -202,12 +228,19 @@ class LocalSteps:
 
     def state_dict(self) -> dict[str, Any]:
         return {
+            "rule": local_rounds.RULE,
             "steps": self._steps,
             "velocities": self._velocities,
             "second_moments": self._second_moments,
         }
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        """Raises ValueError if the training was begun with different arithmetic."""
+        if saved.get("rule") != local_rounds.RULE:
+            raise ValueError(
+                "cannot continue these local steps: a version of gradfold with a different rule "
+                "has begun them. Finish the job with that version, or begin a new job"
+            )
         self._steps = saved["steps"]
         for velocity, loaded in zip(self._velocities, saved["velocities"], strict=True):
             velocity.copy_(loaded)

@@ -5,12 +5,15 @@ import copy
 import numpy as np
 import pytest
 
+import gradfold
+
 torch = pytest.importorskip("torch", minversion="2.9")
 local_steps = pytest.importorskip("gradfold.local_steps")
 
 SHAPES = [(3, 4), (5,), (2, 3, 2), ()]
 REPLICAS, STEPS, ROUNDS = 2, 3, 3
 BETAS, DECAY, EPS = (0.8, 0.95), 0.1, 1e-8
+MOMENTUM, RATE_SHARE = 2 / 3, 0.7
 
 
 def rate_of(step):
@@ -35,22 +38,21 @@ def oracle(weight, is_decoupled):
     for first_step in range(0, ROUNDS * STEPS, STEPS):
         changes, seconds = [], []
         for replica in range(REPLICAS):
-            own, first, own_second = weight, 0, second
-            for count, step in enumerate(range(first_step, first_step + STEPS), 1):
+            own, own_second = weight, second
+            for step in range(first_step, first_step + STEPS):
                 gradient = gradient_of(own, step, replica) + (0 if is_decoupled else DECAY * own)
-                first = BETAS[0] * first + (1 - BETAS[0]) * gradient
                 own_second = BETAS[1] * own_second + (1 - BETAS[1]) * gradient**2
                 scale = np.sqrt(own_second / (1 - BETAS[1] ** (step + 1))) + EPS
-                direction = first / (1 - BETAS[0] ** count) / scale
-                own = own - rate_of(step) * (direction + (DECAY * own if is_decoupled else 0))
+                decay = (1 - MOMENTUM) * DECAY * own if is_decoupled else 0
+                own = own - rate_of(step) * (RATE_SHARE * gradient / scale + decay)
             changes.append(weight - own)
             seconds.append(own_second)
         change, second = np.mean(changes, 0), np.mean(seconds, 0)
         if weight.ndim >= 2:
             rows, columns = factored(second)
             second = (rows * columns / rows.mean()).reshape(weight.shape)
-        velocity = 0.5 * velocity + change
-        weight = weight - change - 0.5 * velocity
+        velocity = MOMENTUM * velocity + change
+        weight = weight - change - MOMENTUM * velocity
     return weight
 
 
@@ -100,7 +102,68 @@ def test_steps_below_the_precision_of_bfloat16_add_up():
             replica.step()
         assert weight[0] < 1
     assert weight.tolist() == [1] * 4
-    assert replica.result["changes"][0].tolist() == pytest.approx([16e-3] * 4, rel=1e-3)
+    change = RATE_SHARE * 16e-3
+    assert replica.result["changes"][0].tolist() == pytest.approx([change] * 4, rel=1e-3)
+
+
+def result_of_replica(dtype, edit, listings=1):
+    """`edit` gets the weight before each step and after it."""
+    weight = torch.linspace(-1, 1, 9, dtype=dtype).requires_grad_()
+    optimizer = torch.optim.AdamW([weight], 0.1)
+    optimizer.param_groups[0]["params"] *= listings
+    with local_steps.LocalSteps(optimizer).replica() as replica:
+        for _ in range(4):
+            weight.sum().backward()
+            edit(weight)
+            replica.step()
+            edit(weight)
+        last = weight.detach().clone()
+    assert torch.equal(weight, torch.linspace(-1, 1, 9, dtype=dtype))
+    (change,) = replica.result["changes"]
+    torch.testing.assert_close((weight - change).to(dtype), last)
+    return change
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_replica_follows_a_script_that_changes_a_weight(dtype):
+    def assign(weight):
+        weight.data = weight.data.clamp(min=-0.5)
+
+    def copy_into(weight):
+        weight.data.copy_(weight.data.clamp(min=-0.5))
+
+    change = result_of_replica(dtype, assign)
+    assert torch.equal(change, result_of_replica(dtype, copy_into))
+    assert change[0] == -0.5
+    assert change[-1].item() == pytest.approx(4 * 0.1 * RATE_SHARE, rel=0.01)
+
+
+def test_a_weight_that_is_listed_twice_is_trained_once():
+    once, twice = (result_of_replica(torch.float32, id, listings) for listings in (1, 2))
+    assert torch.equal(once, twice)
+    assert once.all()
+
+
+def test_a_state_of_the_earlier_rule_is_refused():
+    local = local_steps.LocalSteps(torch.optim.Adam([torch.ones(2, requires_grad=True)]))
+    saved = {key: value for key, value in local.state_dict().items() if key != "rule"}
+    with pytest.raises(ValueError, match="a different rule"):
+        local.load_state_dict(saved)
+
+
+def test_a_job_of_the_earlier_rule_is_refused(client, name):
+    weight = np.zeros(1, "f4")
+    gradfold.ElasticLoop(client, name, {"w": weight}, weight, 1, settings="local_steps=8\n").close()
+    with pytest.raises(gradfold.Error, match="version 2 of their rule"):
+        gradfold.ElasticLoop(client, name, {"w": weight}, weight, 1, local_steps=8)
+
+
+@pytest.mark.parametrize("rounds, warnings", [(7, 1), (8, 0)])
+def test_a_loop_of_few_rounds_gets_a_warning(client, name, caplog, rounds, warnings):
+    weight = np.zeros(1, "f4")
+    loop = gradfold.ElasticLoop(client, name, {"w": weight}, weight, 1, local_steps=16)
+    next(loop.steps(rounds))
+    assert caplog.text.count("Use at most 14 local steps") == warnings
 
 
 def test_what_local_steps_cannot_serve_is_refused():
@@ -108,7 +171,7 @@ def test_what_local_steps_cannot_serve_is_refused():
     hooked, plain = torch.optim.AdamW(weights), torch.optim.AdamW(weights)
     hooked.register_step_post_hook(print)
     for optimizer, scheduler, text in (
-        (torch.optim.SGD(weights), None, "the optimizer is SGD"),
+        (torch.optim.SGD(weights), None, "the optimizer is torch.optim.sgd.SGD. Use .*adamw_torch"),
         (torch.optim.Adam(weights, amsgrad=True), None, "amsgrad"),
         (hooked, None, "has hooks"),
         (plain, torch.optim.lr_scheduler.ReduceLROnPlateau(plain), "follows a metric"),

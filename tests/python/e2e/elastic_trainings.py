@@ -12,6 +12,7 @@ import tokenizers
 import torch
 import transformers
 import trl
+from transformers.trainer_callback import ExportableState
 
 import gradfold.transformers
 
@@ -129,6 +130,28 @@ class _Rate(transformers.TrainerCallback):
         optimizer.param_groups[0]["lr"] = 0.123
 
 
+class _AtChosenSteps(transformers.TrainerCallback, ExportableState):
+    """Asks for an evaluation in step 1, a log in step 7, and the end in step 13."""
+
+    def __init__(self):
+        self._begun, self._ended = [], []
+
+    def state(self):
+        return {"args": {}, "attributes": {}}
+
+    def on_step_begin(self, args, state, control, **_):
+        self._begun.append(state.global_step + 1)
+        control.should_evaluate |= state.global_step == 0
+
+    def on_step_end(self, args, state, control, **_):
+        self._ended.append(state.global_step)
+        control.should_log |= state.global_step == 7
+        control.should_training_stop |= state.global_step == 13
+
+    def on_train_end(self, args, state, control, **_):
+        assert self._begun == self._ended == list(range(1, state.global_step + 1))
+
+
 class _EvaluateTrainingData(transformers.TrainerCallback):
     def __init__(self, trainer):
         self._trainer = trainer
@@ -141,6 +164,11 @@ class _EvaluateTrainingData(transformers.TrainerCallback):
 def _add_foreign_weight(trainer):
     weights = [weight for weight in trainer.model.parameters() if weight.requires_grad]
     trainer.optimizer = torch.optim.SGD([*weights, torch.nn.Parameter(torch.ones(3))], 0.1)
+
+
+def _use_sparse_adam(trainer):
+    weights = [weight for weight in trainer.model.parameters() if weight.requires_grad]
+    trainer.optimizer = torch.optim.SparseAdam(weights)
 
 
 def _train_only_some(trainer):
@@ -169,6 +197,8 @@ FLAWS = {
     "unfreezing": lambda trainer: trainer.add_callback(_Unfreeze()),
     "a weight of the loss": _add_foreign_weight,
     "a callback for gradients": lambda trainer: trainer.add_callback(_Gradients()),
+    "a callback for chosen steps": lambda trainer: trainer.add_callback(_AtChosenSteps()),
+    "SparseAdam": _use_sparse_adam,
     "a callback for the rate": lambda trainer: trainer.add_callback(_Rate()),
 }
 

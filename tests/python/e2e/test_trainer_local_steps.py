@@ -98,7 +98,8 @@ def test_local_steps_have_the_same_bits_after_any_faults(training, tmp_path, nam
 @pytest.mark.parametrize(
     "options, text",
     [
-        ({"optim": "adafactor"}, "the optimizer is Adafactor"),
+        ({"optim": "adafactor"}, "transformers.optimization.Adafactor. Use torch.optim.Adam"),
+        ({"max_steps": 11}, "11 steps are fewer than 3 rounds of 4"),
         ({"gradient_accumulation_steps": 4}, "3 replicas cannot have equal shares"),
         ({"flaw": "a callback for gradients"}, "_Gradients.on_pre_optimizer_step()"),
         ({"flaw": "a callback for the rate"}, "sets the learning rate in on_step_begin()"),
@@ -113,20 +114,31 @@ def test_what_local_steps_cannot_serve_is_refused(training, name, options, text)
     assert text in training(name, elastic=ROUNDS, **options).start("A").refusal("A")
 
 
+def test_requests_of_callbacks_take_effect_at_the_end_of_their_round(training, name):
+    options = {"flaw": "a callback for chosen steps", "logging_steps": 100, "eval_steps": 100}
+    alone = training(name, elastic=ROUNDS, **options).start("A")
+    result = alone.result("A")
+    assert steps_with("eval_loss", result) == [4]
+    assert steps_with("loss", result) == [10]
+    assert result["output"][0] == 16
+    log = (alone.folder / "A.log").read_text("utf-8")
+    assert log.count("fewer than 8 rounds of 4 local steps") == 1
+
+
 def test_a_new_job_from_the_last_checkpoint_makes_no_further_step(training, name):
-    first = training(name, max_steps=9, elastic=ROUNDS).start("A")
+    first = training(name, max_steps=13, elastic=ROUNDS).start("A")
     first.result("A")
-    options = {"max_steps": 9, "elastic": ROUNDS, "directory": str(first.folder / "A")}
-    assert training(f"{name}-2", resumes=True, **options).start("A").result("A")["output"][0] == 9
+    options = {"max_steps": 13, "elastic": ROUNDS, "directory": str(first.folder / "A")}
+    assert training(f"{name}-2", resumes=True, **options).start("A").result("A")["output"][0] == 13
 
 
 def test_shares_without_labels_do_not_lower_the_logged_loss(training, name):
-    options = {"flaw": "batches without labels", "max_steps": 5}
+    options = {"flaw": "batches without labels", "max_steps": 12, "learning_rate": 1e-5}
     plain, alone = plain_and_alone(training, name, elastic=ROUNDS | {"microbatches": 6}, **options)
     assert alone["output"][1] == pytest.approx(plain["output"][1], rel=0.01)
 
 
 def test_a_worker_with_different_local_steps_is_refused(training, name):
-    many = training(name, max_steps=2)
+    many = training(name)
     many.start("A", elastic=ROUNDS).result("A")
     assert "local_steps=4" in many.start("B", elastic=ROUNDS | {"local_steps": 8}).refusal("B")

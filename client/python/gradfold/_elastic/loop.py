@@ -1,11 +1,9 @@
 """A training loop whose workers come and go. This module binds elastic.h, and adds the trees."""
 
 import json
-import logging
 import math
 import operator
 import os
-import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import TracebackType
@@ -23,11 +21,9 @@ from gradfold._client.dtypes import DTYPES, NAME_OF_NUMPY, NUMPY
 from gradfold._client.ffi import CODES, NAMES, CData, Struct, ffi, lib, to_str
 from gradfold._client.leaves import LeafType
 from gradfold._client.trees import Path, Tree, path_text
-from gradfold._elastic import folder, state_trees, torch_gradients
+from gradfold._elastic import folder, local_rounds, state_trees, torch_gradients
+from gradfold._elastic.log import log_line
 from gradfold._elastic.mean_memory import MeanMemory
-
-logger = logging.getLogger("gradfold.elastic")
-logger.setLevel(logging.INFO)  # the loop logs little, and the user needs each line
 
 _NON_FINITE = {None: 0, "reject": lib.GF_REJECT, "propagate": lib.GF_PROPAGATE}
 _REDUCTIONS = {"mean": lib.GF_MEAN, "sum": lib.GF_SUM}
@@ -38,15 +34,6 @@ _ROUNDINGS = {
     "fine": lib.GF_ROUNDING_FINE,
 }
 _SETTING_LENGTH = 50  # the server's error shows only the beginning of a longer value
-
-
-def log_line(line: str, is_warning: bool = False) -> None:
-    """Writes to the program's log, or to standard error if it has none."""
-    if logger.hasHandlers():
-        logger.log(logging.WARNING if is_warning else logging.INFO, "%s", line)
-    else:
-        prefix = "gradfold: warning:" if is_warning else "gradfold:"
-        print(prefix, line, file=sys.stderr, flush=True)
 
 
 def _c_arrays(entries: list[dict[str, Any]]) -> tuple[CData, object]:
@@ -146,7 +133,8 @@ class _Callbacks:
 def _settings_text(settings: str | Mapping[str, Any], local_steps: int = 1) -> str:
     """The server's error shows the first line that differs."""
     if local_steps > 1:
-        return f"local_steps={local_steps}\n{_settings_text(settings)}"
+        line = f"local_steps={local_steps}, with version {local_rounds.RULE} of their rule\n"
+        return line + _settings_text(settings)
     if isinstance(settings, str):
         return settings
     lines = []
@@ -292,7 +280,7 @@ class ElasticLoop:
         unrounded: Parts of `like` that are no gradients, such as statistics. Each is a path that
             is joined with dots, such as "codebook" or "1.counts".
         local_steps: The optimizer steps in a micro-batch: see `gradfold.local_steps`. The loop only
-            compares the number with the job's, and uses it for its advice.
+            compares the number with the job's, uses it for its advice, and warns of too few rounds.
         metrics: Lets `push()` take metrics. Each micro-batch that has some sends 8 KiB more.
         uncompared: Keys of `state` whose values are saved and loaded, but may differ between
             workers, such as a log with times. Each is data for JSON, or an object whose
@@ -353,6 +341,7 @@ class ElasticLoop:
             raise ValueError(f"uncompared is {uncompared!r}, but must list keys of the state")
         self._client = client if client is not None else Client(connect_timeout=math.inf)
         self._guard = self._client._guard
+        self._job, self._local_steps = job, max(local_steps, 1)
         self._slot = ffi.new("gf_loop **")
         self._close = lib.gf_loop_close  # `lib` is gone at the interpreter's exit
         self._callbacks = _Callbacks(state, uncompared)
@@ -489,6 +478,7 @@ class ElasticLoop:
                 "cannot continue after a step was left early, because its update may be missing. "
                 "Make a new ElasticLoop"
             )
+        local_rounds.warn_of_few(self._job, count * self._local_steps, self._local_steps)
         step = ffi.new("uint64_t *")
         worker_command.report_loop_result(False)
         try:

@@ -21,7 +21,8 @@ from _gradfold_startup import patches, worker_command
 from gradfold import errors
 from gradfold._client.client import Client
 from gradfold._elastic import folder
-from gradfold._elastic.loop import log_line, read_checkpoint
+from gradfold._elastic.log import log_line
+from gradfold._elastic.loop import read_checkpoint
 from gradfold._trainer import checks
 from gradfold._trainer.worker import Options, Worker
 from gradfold._util import env

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from gradfold import errors
-from gradfold._elastic.loop import log_line
+from gradfold._elastic.log import log_line
 from gradfold._trainer import checks
 
 ANY_FIRST_WEIGHTS = "GRADFOLD_ANY_FIRST_WEIGHTS"

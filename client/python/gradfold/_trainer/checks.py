@@ -18,6 +18,7 @@ import numpy as np
 import torch
 
 from _gradfold_startup import patches
+from gradfold._trainer import settings
 
 Path = tuple[Any, ...]  # names of attributes, and lists with the key of an item
 
@@ -84,6 +85,11 @@ def check_trained_weights(trainer: Any, weights: Iterable[torch.Tensor]) -> None
         raise refusal(
             "it changes during the training which weights are trained. Run the script once "
             "for each phase, each time as a new job"
+        )
+    if isinstance(settings.unwrapped(trainer.optimizer), torch.optim.SparseAdam):
+        raise refusal(
+            "SparseAdam needs sparse gradients, and the sum of the workers' gradients is dense. "
+            "Use Adam or AdamW, and embeddings with sparse=False"
         )
     for group in trainer.optimizer.param_groups:
         if any(weight.requires_grad and id(weight) not in shared for weight in group["params"]):

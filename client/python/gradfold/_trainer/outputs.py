@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import IO, Any
 
 from _gradfold_startup.patches import replaced
-from gradfold._elastic.loop import log_line
+from gradfold._elastic.log import log_line
 
 # Lists the trainings whose result the directory has. The Trainer uploads no file with this prefix.
 _LOCK_FILE = "_gradfold-lock"

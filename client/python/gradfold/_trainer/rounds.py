@@ -4,7 +4,8 @@
 2. Each replica makes these steps with its share of each step's batches. Then all workers apply the
    mean change. gradfold/local_steps.py does the arithmetic.
 3. The Trainer goes through the steps without gradients. So it counts them, their tokens and their
-   schedule as always. Callbacks see only the beginning of the first step and the end of the last.
+   schedule as always. Callbacks are called for each step, and see the round's final weights. Their
+   requests take effect at the end of the round.
 """
 
 import copy
@@ -13,17 +14,16 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
-from transformers import TrainerCallback, TrainerControl
-from transformers.trainer_callback import DefaultFlowCallback
+from transformers import TrainerCallback
 from transformers.trainer_utils import has_length
 
+from gradfold._elastic import local_rounds
 from gradfold._trainer import batch_norm, checks, microbatches, settings
 from gradfold.local_steps import LocalSteps
 
 _USUAL_REPLICAS = 4
 _GRADIENT_EVENTS = ("on_pre_optimizer_step", "on_optimizer_step")
-_END_EVENTS = ("on_substep_end", *_GRADIENT_EVENTS, "on_step_end")
-_WISHES = ("should_log", "should_evaluate", "should_save")
+_REQUESTS = ("should_log", "should_evaluate", "should_save")
 
 GRAD_NORM = "grad_norm"  # the name in the Trainer's log, and of the metric
 
@@ -33,7 +33,7 @@ ComputeShare = Callable[[int, list[Any], range], torch.Tensor | None]
 
 
 def _refusal(reason: str) -> TypeError:
-    return TypeError(f"cannot make local steps: {reason}. Run the script without them")
+    return TypeError(f"cannot make local steps: {reason}, or train without local steps")
 
 
 def _mean_of_finite(values: list[torch.Tensor]) -> float | None:
@@ -41,18 +41,28 @@ def _mean_of_finite(values: list[torch.Tensor]) -> float | None:
     return sum(numbers) / len(numbers) if numbers else None
 
 
-def _objections(trainer: Any, replicas: int, first_batches: int) -> Iterator[str]:
+def _objections(
+    trainer: Any, replicas: int, first_batches: int, non_finite: str | None
+) -> Iterator[str]:
     accumulation = trainer.args.gradient_accumulation_steps
+    if non_finite == "propagate":
+        yield "with non_finite='propagate', a NaN would reach the weights. Use the default"
     if hasattr(trainer.args, "steps_per_generation"):
-        yield "in GRPO and RLOO, each replica would generate with a different policy"
+        yield (
+            "in GRPO and RLOO, each replica would generate with a different policy. Use a method "
+            "with fixed data, such as DPO"
+        )
     if trainer.accelerator.scaler is not None:
-        yield "the loss scale of fp16 would differ between the replicas, which bf16 avoids"
+        yield "the loss scale of fp16 would differ between the replicas. Use bf16"
     if batch_norm.Statistics(trainer.model).buffers:
-        yield "the running statistics of BatchNorm would differ between the replicas"
+        yield (
+            "the running statistics of BatchNorm would differ between the replicas. Use GroupNorm "
+            "or LayerNorm"
+        )
     for callback in trainer.callback_handler.callbacks:
         for event in _GRADIENT_EVENTS:
             if getattr(type(callback), event, None) not in (None, getattr(TrainerCallback, event)):
-                yield f"{type(callback).__name__}.{event}() would see no gradients"
+                yield f"{type(callback).__name__}.{event}() would see no gradients. Remove it"
     if min(accumulation, first_batches) < replicas or accumulation % replicas:
         raise TypeError(
             f"cannot make local steps: {replicas} replicas cannot have equal shares of a step's "
@@ -68,17 +78,25 @@ class Rounds:
         length: The steps of a whole round.
         replicas: None takes the usual number.
         first_batches: The number of batches in the first step.
+        non_finite: As for `make_elastic()`.
 
     Attributes:
         local_steps: Belongs to the job's state.
         grad_norm: The mean of the last round's local steps.
     """
 
-    def __init__(self, trainer: Any, length: int, replicas: int | None, first_batches: int) -> None:
+    def __init__(
+        self,
+        trainer: Any,
+        length: int,
+        replicas: int | None,
+        first_batches: int,
+        non_finite: str | None,
+    ) -> None:
         self._trainer = trainer
         self.length = length
         self.replicas = replicas or _USUAL_REPLICAS
-        for objection in _objections(trainer, self.replicas, first_batches):
+        for objection in _objections(trainer, self.replicas, first_batches, non_finite):
             raise _refusal(objection)
         self.local_steps = LocalSteps(settings.unwrapped(trainer.optimizer), trainer.lr_scheduler)
         self.grad_norm: float | None = None
@@ -87,7 +105,15 @@ class Rounds:
         self._steps: list[list[Any]] = []  # the batches of each step of the round
         self._given_steps = 0  # that the Trainer has got
         self._first_step = 0  # the Trainer's global_step at the round's beginning
-        self._wishes = TrainerControl()
+        self._requests: set[str] = set()  # of callbacks, which wait for the end of the round
+
+    def check_number(self, job: str) -> None:
+        """Refuses a training of too few rounds, or warns. No round is longer than an epoch."""
+        epoch_steps = self._epoch_batches / self._trainer.args.gradient_accumulation_steps
+        steps, length = self._trainer.state.max_steps, math.ceil(min(self.length, epoch_steps))
+        if length > 1:
+            local_rounds.refuse_too_few(steps, length)
+            local_rounds.warn_of_few(job, steps, length)
 
     def number_of(self, step: int) -> int:
         """Returns the round that has a step of the script.
@@ -108,7 +134,7 @@ class Rounds:
         length = self.length - position // whole % self.length
         length = min(length, state.max_steps - state.global_step)
         self._steps, self._given_steps, self._first_step = [first], 0, state.global_step
-        self._wishes = TrainerControl()
+        self._requests.clear()
         while len(self._steps) < length:
             position += len(self._steps[-1])
             batches = read(int(min(whole, self._epoch_batches - position)))
@@ -171,20 +197,14 @@ class Rounds:
 
     # -- Callbacks ---------------------------------------------------------------------------------
 
-    def hides(self, event: str) -> bool:
-        if event == "on_step_begin":
-            return not self.is_at_first_step
-        return event in _END_EVENTS and self.has_further_step
+    def hold_requests(self, control: Any) -> None:
+        self._requests |= {name for name in _REQUESTS if getattr(control, name)}
+        for name in _REQUESTS:
+            setattr(control, name, False)
 
-    def note_wishes(self, args: Any, state: Any) -> None:
-        """At the hidden end of a step: a log, an evaluation or a save may be due."""
-        for callback in self._trainer.callback_handler.callbacks:
-            if isinstance(callback, DefaultFlowCallback):
-                callback.on_step_end(args, state, self._wishes)
-
-    def grant_wishes(self, control: Any) -> None:
-        for wish in _WISHES:
-            setattr(control, wish, getattr(control, wish) or getattr(self._wishes, wish))
+    def release_requests(self, control: Any) -> None:
+        while self._requests:
+            setattr(control, self._requests.pop(), True)
 
     def rates(self) -> list[float]:
         return [float(group["lr"]) for group in self._trainer.optimizer.param_groups]
@@ -192,8 +212,8 @@ class Rounds:
     def check_rates(self, before: list[float], event: str) -> None:
         if event.startswith("on_step_") and self.rates() != before:
             raise _refusal(
-                f"a callback sets the learning rate in {event}(), and would do so only once in a "
-                "round"
+                f"a callback sets the learning rate in {event}(), after the replicas have made the "
+                "round's steps. Use a scheduler"
             )
 
     def check_count(self) -> None:

@@ -35,7 +35,8 @@ import transformers
 
 from _gradfold_startup.patches import replaced
 from gradfold._client.client import Client
-from gradfold._elastic.loop import ElasticLoop, log_line
+from gradfold._elastic.log import log_line
+from gradfold._elastic.loop import ElasticLoop
 from gradfold._trainer import (
     advice,
     base_model,
@@ -216,15 +217,15 @@ class Worker:
 
     def _plan_rounds(self, length: int) -> rounds.Rounds:
         trainer, options = self._trainer, self._options
-        planned = rounds.Rounds(trainer, length, options.microbatches, len(self._reader.first_step))
-        if options.non_finite == "propagate":
-            raise TypeError(
-                "cannot make local steps with non_finite='propagate': a NaN would reach the weights"
-            )
+        first_batches = len(self._reader.first_step)
+        planned = rounds.Rounds(
+            trainer, length, options.microbatches, first_batches, options.non_finite
+        )
+        planned.check_number(self._job)
         log_line(
-            f"{planned.replicas} replicas make {length} local steps in each round. Callbacks run "
-            "once in a round, so logs, evaluations, saves and SIGTERM wait for its end. In the "
-            "other messages of gradfold and in its status, a step is a whole round"
+            f"{planned.replicas} replicas make {length} local steps in each round. Logs, "
+            "evaluations, saves, stops and SIGTERM wait for the end of a round. In the other "
+            "messages of gradfold and in its status, a step is a whole round"
         )
         if trainer.state.global_step > 0:
             trainer.optimizer.state.clear()
@@ -651,17 +652,14 @@ class Worker:
     def _call_event_of_round(
         self, current: rounds.Rounds, event: str, args: Any, state: Any, control: Any, **kwargs: Any
     ) -> Any:
-        if current.hides(event):
-            if event == "on_step_end":
-                current.note_wishes(args, state)
-            control.should_log = control.should_evaluate = control.should_save = False
-            self._stops.hold_back(control)
-            return control
-        if event == "on_step_end":
-            current.grant_wishes(control)
+        if event == "on_step_end" and not current.has_further_step:
+            current.release_requests(control)
         rates = current.rates()
         control = self._stops.call_event(event, args, state, control, **kwargs)
         current.check_rates(rates, event)
+        if current.has_further_step:
+            current.hold_requests(control)
+            self._stops.hold_back(control)
         return control
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:

@@ -1,0 +1,16 @@
+"""The messages of an elastic worker."""
+
+import logging
+import sys
+
+logger = logging.getLogger("gradfold.elastic")
+logger.setLevel(logging.INFO)  # the loop logs little, and the user needs each line
+
+
+def log_line(line: str, is_warning: bool = False) -> None:
+    """Writes to the program's log, or to standard error if it has none."""
+    if logger.hasHandlers():
+        logger.log(logging.WARNING if is_warning else logging.INFO, "%s", line)
+    else:
+        prefix = "gradfold: warning:" if is_warning else "gradfold:"
+        print(prefix, line, file=sys.stderr, flush=True)
