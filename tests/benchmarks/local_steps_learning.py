@@ -1,102 +1,237 @@
-"""The trainings whose loss time_to_loss compares. Each returns pairs of a step and its test loss.
+"""The trainings whose loss time_to_loss compares.
 
-`times` multiplies the batch and divides the steps, so the data stays the same.
+They read the source of Python's standard library, and use no row of it twice. Local steps run in an
+ElasticLoop with a real server and rounding. One worker is enough, because the result does not
+depend on the workers.
 """
 
-import contextlib
 import functools
-import os
-import runpy
-import sys
-import tempfile
+import math
+import sysconfig
 from pathlib import Path
+from pydoc_data.topics import topics
 
-import server
 import torch
+from torch.nn import functional
 
-REPLICAS, SCRATCH_ROWS, TEST_EVERY = 4, 16, 32
+import gradfold
+import gradfold.testing
+
+REPLICAS, ROW_TOKENS = 4, 32
 
 torch.set_num_threads(1)
 torch.set_flush_denormal(True)
 
 
-def train_lora(folder, steps, rate, seed, local_steps, times, has_curve):
-    """One worker is enough, because the result does not depend on the workers."""
-    import lora_script
+def without_repetitions(text):
+    """Has each line only once, and no indentation."""
+    return "\n".join(dict.fromkeys(" ".join(line.split()) for line in text.splitlines()))
 
-    import gradfold.transformers
 
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(contextlib.redirect_stdout(sys.stderr))
-        output = stack.enter_context(tempfile.TemporaryDirectory())
-        test_every = (TEST_EVERY if has_curve else steps) // times
-        trainer = lora_script.new_trainer(
-            folder, output, rate, steps // times, seed, times, test_every
+def source_code():
+    files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
+    return without_repetitions("".join(file.read_text("ascii", "ignore") for file in files))
+
+
+def shuffled_rows(tokens):
+    """A row has one token more than the model reads, which is the last label."""
+    rows = torch.tensor(tokens).unfold(0, ROW_TOKENS + 1, ROW_TOKENS + 1)
+    return rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))]
+
+
+def rows_of_characters(text):
+    return shuffled_rows(list(text.encode("ascii", "ignore")))
+
+
+def linear_decay(progress):
+    return 1 - progress
+
+
+def cosine_decay(progress):
+    return (1 + math.cos(math.pi * progress)) / 2
+
+
+class FromScratch:
+    """A transformer with 33,792 parameters predicts characters."""
+
+    batch_rows, test_rows = 16, 1024
+    beta2, weight_decay = 0.99, 0
+    decay = staticmethod(linear_decay)
+    WIDTH, HEADS, LAYERS, CHARACTERS = 32, 2, 2, 128
+
+    def __init__(self, folder):
+        self.rows = rows_of_characters(source_code())
+
+    def new_weights(self):
+        width = self.WIDTH
+        outer = [(self.CHARACTERS, width), (ROW_TOKENS, width), (width, self.CHARACTERS)]
+        layer = [(width, 3 * width), (width, width), (width, 4 * width), (4 * width, width)]
+        return [0.05 * torch.randn(shape) for shape in outer + self.LAYERS * layer]
+
+    def loss_of(self, weights, numbers):
+        rows = self.rows[numbers]
+        characters, places, head, *inner = weights
+        norm = functools.partial(functional.layer_norm, normalized_shape=[self.WIDTH])
+        hidden = functional.embedding(rows[:, :-1], characters) + places
+        for layer in range(self.LAYERS):
+            qkv, out, up, down = inner[4 * layer : 4 * layer + 4]
+            heads = (norm(hidden) @ qkv).unflatten(2, (3, self.HEADS, -1)).permute(2, 0, 3, 1, 4)
+            mixed = functional.scaled_dot_product_attention(*heads, is_causal=True)
+            hidden = hidden + mixed.transpose(1, 2).flatten(2) @ out
+            hidden = hidden + (norm(hidden) @ up).relu() @ down
+        return functional.cross_entropy((norm(hidden) @ head).flatten(0, 1), rows[:, 1:].flatten())
+
+
+class FullFineTuning(FromScratch):
+    """The same transformer has learned English from Python's built-in help."""
+
+    beta2, weight_decay = 0.95, 0.1
+    decay = staticmethod(cosine_decay)
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        self._file = folder / "pretrained.pt"
+        if not self._file.exists():
+            pretraining = FromScratch(folder)
+            english = rows_of_characters(without_repetitions("\n".join(topics.values())))
+            pretraining.rows = english.repeat(4, 1)
+            training = Training(pretraining, steps=2048, rate=0.01, seed=0)
+            training.run_plain()
+            torch.save(training.weights, self._file)
+
+    def new_weights(self):
+        return torch.load(self._file)
+
+
+class Lora:
+    """A LoRA of rank 8 on the last MLP of distilgpt2, whose frozen weights are in bfloat16.
+
+    To save CPU time, all earlier layers run only once, and only the 1,024 most frequent tokens are
+    predicted.
+    """
+
+    batch_rows, test_rows = 4, 256
+    beta2, weight_decay = 0.999, 0
+    decay = staticmethod(linear_decay)
+    RANK, TOKENS, TRAINING_ROWS = 8, 1024, 8192
+
+    def __init__(self, folder):
+        file = folder / "last_mlp.pt"
+        if not file.exists():
+            torch.save(self._run_frozen_layers(), file)
+        self.rows, self._labels, self._head, self._frozen = torch.load(file, mmap=True)
+
+    @torch.no_grad()
+    def _run_frozen_layers(self):
+        import transformers
+
+        name = "distilbert/distilgpt2"
+        tokenizer = transformers.AutoTokenizer.from_pretrained(name)
+        rows = shuffled_rows(tokenizer(source_code(), verbose=False).input_ids)
+        rows = rows[: self.test_rows + self.TRAINING_ROWS]
+        model = transformers.AutoModel.from_pretrained(
+            name, activation_function="gelu_pytorch_tanh", dtype=torch.bfloat16
         )
-        if local_steps > 1:
-            running = stack.enter_context(server.Server("--state-dir", "off"))
-            os.environ["GRADFOLD_SERVER"] = "{}:{}".format(*running.address)
-            os.environ["GRADFOLD_ROUNDING"] = "fine"
-            gradfold.transformers.make_elastic(trainer, "loss", local_steps=local_steps)
-        trainer.train()
-    tests = [line for line in trainer.state.log_history if "eval_loss" in line]
-    return [(line["step"] * times, line["eval_loss"]) for line in tests]
+        block, last_norm, model.ln_f = model.h[-1], model.ln_f, torch.nn.Identity()
+        layers = block.ln_2, block.mlp.c_fc, block.mlp.c_proj, last_norm
+        frozen = [(layer.weight.detach(), layer.bias.detach()) for layer in layers]
+        block.mlp.forward = torch.zeros_like  # so the model ends before that MLP
+        inputs = torch.cat([model(part[:, :-1], use_cache=False)[0] for part in rows.split(32)])
+
+        frequent = rows.flatten().bincount().topk(self.TOKENS).indices
+        label_of_token = torch.full([len(model.wte.weight)], -100)  # cross_entropy() ignores these
+        label_of_token[frequent] = torch.arange(self.TOKENS)
+        head = model.wte.weight[frequent].float()
+        head -= head.mean(0)  # small logits are precise enough in bfloat16
+        return inputs, label_of_token[rows[:, 1:]], head.bfloat16(), frozen
+
+    def new_weights(self):
+        weights = []
+        for matrix, _ in self._frozen[1:3]:
+            inputs, outputs = matrix.shape
+            weights.append(torch.empty(inputs, self.RANK).uniform_(-1, 1) / math.sqrt(inputs))
+            weights.append(torch.zeros(self.RANK, outputs))
+        return weights
+
+    def loss_of(self, weights, numbers):
+        def adapted(inputs, frozen, down, up):
+            matrix, bias = frozen
+            outputs = torch.addmm(bias, inputs, matrix)
+            return torch.addmm(outputs, inputs @ down.bfloat16(), up.bfloat16(), alpha=2)
+
+        first_norm, wide, narrow, last_norm = self._frozen
+        hidden, labels = self.rows[numbers].flatten(0, 1), self._labels[numbers].flatten()
+        width = hidden.shape[1:]
+        inner = adapted(functional.layer_norm(hidden, width, *first_norm), wide, *weights[:2])
+        hidden = hidden + adapted(functional.gelu(inner, approximate="tanh"), narrow, *weights[2:])
+        logits = functional.linear(functional.layer_norm(hidden, width, *last_norm), self._head)
+        total = functional.cross_entropy(logits.float(), labels, reduction="sum")
+        return total / (labels >= 0).sum().clamp(min=1)
 
 
-@functools.cache
-def small_transformer():
-    """Returns the names of the benchmark rounding_loss, and its rows of text."""
-    names = runpy.run_path(str(Path(__file__).with_name("rounding_loss")))
-    return names, names["read_rows"]()
+TASKS = {"lora": Lora, "scratch": FromScratch, "finetune": FullFineTuning}
 
 
-def mean_of(trees):
-    if isinstance(trees[0], dict):
-        return {key: mean_of([tree[key] for tree in trees]) for key in trees[0]}
-    if isinstance(trees[0], list):
-        return [mean_of(branches) for branches in zip(*trees)]
-    return sum(trees) / len(trees)
+class Training:
+    """AdamW with clipping. The learning rate rises for a tenth of the steps, and then decays.
 
+    Attributes:
+        curve: `tests` pairs of a step and its test loss. The last is that of the end.
+    """
 
-def train_from_scratch(steps, rate, seed, local_steps, times, has_curve):
-    """Uses no server and no rounding."""
-    from gradfold.local_steps import LocalSteps
+    def __init__(self, task, steps, rate, seed, tests=1):
+        torch.manual_seed(seed)
+        self._task, self._steps, self._tests = task, steps, tests
+        self.weights = [weight.requires_grad_() for weight in task.new_weights()]
+        order = task.test_rows + torch.randperm(len(task.rows) - task.test_rows)
+        self._batches = order[: steps * task.batch_rows].view(steps, task.batch_rows)
+        self._optimizer = torch.optim.AdamW(
+            self.weights, rate, (0.9, task.beta2), weight_decay=task.weight_decay
+        )
+        self._scheduler = torch.optim.lr_scheduler.LambdaLR(self._optimizer, self._rate_share)
+        self.curve = []
 
-    names, rows = small_transformer()
-    loss_of, test_rows = names["loss_of"], names["TEST_ROWS"]
-    torch.manual_seed(seed)
-    weights, updates = names["new_weights"](), steps // times
-    order = torch.cat([test_rows + torch.randperm(len(rows) - test_rows) for _ in range(8)])
-    batches = rows[order[: steps * SCRATCH_ROWS]].unflatten(0, (updates, -1))
-    optimizer = torch.optim.Adam(weights, rate, betas=(0.9, 0.99))
-    scheduler = torch.optim.lr_scheduler.LambdaLR(
-        optimizer, lambda step: min(10 * (step + 1) / updates, 1.05 - (step + 1) / updates)
-    )
-    local = LocalSteps(optimizer, scheduler)
+    def _rate_share(self, step):
+        warm_up = self._steps / 10
+        if step + 1 < warm_up:
+            return (step + 1) / warm_up
+        return self._task.decay(max(0, step - warm_up) / (self._steps - warm_up))
 
-    def compute_gradients(batch):
-        loss_of(weights, batch).backward()
-        torch.nn.utils.clip_grad_norm_(weights, 1)
+    def _compute_gradients(self, numbers):
+        self._task.loss_of(self.weights, numbers).backward()
+        torch.nn.utils.clip_grad_norm_(self.weights, 1, foreach=True)
 
-    def run_replica(index, round_batches):
-        with local.replica() as replica:
-            for batch in round_batches:
-                compute_gradients(batch.chunk(REPLICAS)[index])
-                replica.step()
-        return replica.result
+    @torch.no_grad()
+    def test_loss(self):
+        return self._task.loss_of(self.weights, torch.arange(self._task.test_rows)).item()
 
-    curve = []
-    for number, round_batches in enumerate(batches.split(local_steps), 1):
-        if local_steps > 1:
-            results = [run_replica(index, round_batches) for index in range(REPLICAS)]
-            local.update(mean_of(results), local_steps)
-        else:
-            compute_gradients(round_batches[0])
-            optimizer.step()
-            optimizer.zero_grad()
-            scheduler.step()
-        step = number * local_steps * times
-        if step % (TEST_EVERY if has_curve else steps) == 0:
-            with torch.no_grad():
-                curve.append((step, loss_of(weights, rows[:test_rows]).item()))
-    return curve
+    def _note_loss(self, step):
+        if step * self._tests >= (len(self.curve) + 1) * self._steps:
+            self.curve.append((step, self.test_loss()))
+
+    def run_plain(self):
+        for step, batch in enumerate(self._batches, 1):
+            self._compute_gradients(batch)
+            self._optimizer.step()
+            self._optimizer.zero_grad()
+            self._scheduler.step()
+            self._note_loss(step)
+
+    def run_local(self, local_steps, make_local):
+        """`make_local` is the class LocalSteps of the version that is measured."""
+        local = make_local(self._optimizer, self._scheduler)
+        rounds = self._batches.split(local_steps)
+        state = {"weights": self.weights, "local": local}
+        state |= {"optimizer": self._optimizer, "scheduler": self._scheduler}
+        with gradfold.testing.server() as server, gradfold.connect(server.address) as client:
+            loop = gradfold.ElasticLoop(client, "job", state, local.like, REPLICAS, rounding="fine")
+            for number in loop.steps(len(rounds)):
+                for index in loop.microbatches():
+                    with local.replica() as replica:
+                        for batch in rounds[number]:
+                            self._compute_gradients(batch.chunk(REPLICAS)[index])
+                            replica.step()
+                    loop.push(index, replica.result)
+                local.update(loop.mean(), len(rounds[number]))
+                self._note_loss(number * local_steps + len(rounds[number]))
+            loop.close()

@@ -33,31 +33,23 @@ class Setting:
     title: str
     mbit: float
     step_seconds: float  # on one GPU
-    local_steps: int
     run_seconds: float  # after these, the measurement ends
     speed: float  # time runs so much faster: sleeps are shorter, and links are faster
 
 
-def start_with_line(cluster, machines, options):
+def limit_link(machine, mbit):
+    """With packets of 64 kB and BBR, the shaper would cause losses that real links lack."""
+    segments = min(max(int(mbit / 12), 2), 44)  # a packet takes about 1 ms, if the link is fast
+    machine.limit_link(mbit, burst_kb=max(3 * (segments + 1), int(mbit / 4)))
+    machine.shell(f"ip link set eth0 gso_max_segs {segments}")
+    machine.lock_congestion_control("cubic")
+
+
+def start(cluster, machines, options):
     first, *others = machines
     line = first.run(cluster.first_command(*options)).printed_line()
     for machine in others:
         machine.run(line)
-
-
-def start_on_fixed_list(cluster, machines, options):
-    """In 0.14.0, only this gives a server on each machine."""
-    first = machines[0]
-    first.shell("gradfoldd --listen 0.0.0.0:0 --unix off --state-dir off --idle-exit 1s 2>&1")
-    token = first.shell(f"gradfoldctl token new --quiet --job {JOB}").strip()
-    for machine in machines[1:]:
-        shutil.copytree(first.folder, machine.folder, dirs_exist_ok=True)  # the identity
-    addresses = ",".join(machine.endpoint for machine in machines)
-    variables = [f"GRADFOLD_SERVER={addresses}", f"GRADFOLD_TOKEN={token}"]
-    worker = ["gradfold", "worker", "--job", JOB, *options, *cluster.program]
-    for machine in machines:
-        both = f'gradfoldd --listen {machine.endpoint} --unix off & sleep 1; exec "$@"'
-        machine.run([*variables, "bash", "-c", both, "bash", *worker])
 
 
 def save_status(machine):
@@ -66,7 +58,7 @@ def save_status(machine):
         machine.log.with_name("status.txt").write_text(status, "utf-8")
 
 
-def measure(setting, local_steps, baseline, model, rate, logs):
+def measure(setting, local_steps, baseline, model, logs):
     """Returns the time of each step since the start, and the steps that have read the state.
 
     Args:
@@ -74,12 +66,10 @@ def measure(setting, local_steps, baseline, model, rate, logs):
         logs: A folder for the machines' files and output, and for `gradfoldctl status`.
     """
     variables_of = runpy.run_path(str(HERE / "machines"))["variables_of"]
-    variables, start = variables_of(harness.ROOT, harness.BUILD), start_with_line
+    variables = variables_of(harness.ROOT, harness.BUILD)
     if baseline:
-        variables, start = variables_of(baseline, baseline / "build/release"), start_on_fixed_list
-    options = ["--rounding", "fine"]
-    if local_steps > 1:
-        options += ["--local-steps", str(local_steps)]
+        variables = variables_of(baseline, baseline / "build/release")
+    options = ["--rounding", "fine", "--local-steps", str(local_steps)]
     shutil.rmtree(logs, ignore_errors=True)
     logs.mkdir()
     gate = logs / "gate"
@@ -87,10 +77,11 @@ def measure(setting, local_steps, baseline, model, rate, logs):
     with members.Cluster(logs, variables=variables) as cluster:
         cluster.program = [sys.executable, HERE / "sleeping_gpu.py", gate]
         cluster.program += [seconds / setting.speed for seconds in sleeps]
-        cluster.program += [HERE / "lora_script.py", model, rate, TRAINING_STEPS]
+        cluster.program += [HERE / "lora_script.py", model, TRAINING_STEPS]
         machines = [cluster.add() for _ in range(MACHINES)]
+        mbit = setting.mbit * setting.speed * TRAINED_PARAMETERS / LARGE_PARAMETERS
         for machine in machines:
-            machine.limit_link(setting.mbit * setting.speed * TRAINED_PARAMETERS / LARGE_PARAMETERS)
+            limit_link(machine, mbit)
         start(cluster, machines, options)
         for machine in machines:
             machine.wait_until(lambda machine=machine: "ready\n" in machine.output(), "the imports")
@@ -101,7 +92,8 @@ def measure(setting, local_steps, baseline, model, rate, logs):
             for machine in machines:
                 assert not machine.has_ended(), f"the command has ended: see {machine.log}"
         reports = sorted(report for machine in machines for report in machine.step_times())
-        ends = dict(reversed(reports))  # of the first machine that has finished the step
+        round_reports = [(step, end) for step, end in reports if step % local_steps == 0]
+        ends = dict(reversed(round_reports))  # of the first machine that has finished the round
         outputs = "".join(machine.output() for machine in machines)
         save_status(machines[0])
         return {

@@ -1,8 +1,8 @@
 """A usual script for the Trainer of transformers: a LoRA on the last block of distilgpt2.
 
-    python lora_script.py FOLDER RATE STEPS
+    python lora_script.py FOLDER STEPS
 
-time_to_loss runs it. To save CPU time, prepare() runs the five frozen blocks only once, and keeps
+time_to_loss times it. To save CPU time, prepare() runs the five frozen blocks only once, and keeps
 only those rows of the head whose tokens occur. So the model has one block, and reads activations.
 """
 
@@ -17,8 +17,8 @@ import torch
 import transformers
 
 BASE_MODEL = "distilbert/distilgpt2"
-ROW_TOKENS, TRAINING_ROWS, TEST_ROWS = 32, 1024, 64
-ACCUMULATION, RANK = 4, 16
+ROW_TOKENS, TRAINING_ROWS = 32, 1024
+ACCUMULATION, RANK, RATE = 4, 16, 4e-3
 
 
 @torch.no_grad()
@@ -29,7 +29,7 @@ def prepare(folder):
     tokenizer = transformers.AutoTokenizer.from_pretrained(BASE_MODEL)
     rows = torch.tensor(tokenizer(text).input_ids).unfold(0, ROW_TOKENS, ROW_TOKENS)
     order = torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))
-    rows = rows[order[: TEST_ROWS + TRAINING_ROWS]]
+    rows = rows[order[:TRAINING_ROWS]]
     tokens, labels = rows.unique(return_inverse=True)
 
     base = transformers.AutoModel.from_pretrained(
@@ -57,8 +57,8 @@ def prepare(folder):
     torch.save([activations, labels], folder / "data.pt")
 
 
-def new_trainer(folder, output, rate, steps, seed=0, batch_rows=1, test_every=None):
-    transformers.set_seed(seed)
+def new_trainer(folder, output, steps):
+    transformers.set_seed(0)
     lora = peft.LoraConfig(
         r=RANK,
         lora_alpha=2 * RANK,
@@ -73,24 +73,18 @@ def new_trainer(folder, output, rate, steps, seed=0, batch_rows=1, test_every=No
     arguments = transformers.TrainingArguments(
         output,
         max_steps=steps,
-        learning_rate=rate,
+        learning_rate=RATE,
         warmup_steps=round(steps / 10),
-        per_device_train_batch_size=batch_rows,
-        per_device_eval_batch_size=16,
+        per_device_train_batch_size=1,
         gradient_accumulation_steps=ACCUMULATION,
-        eval_strategy="steps" if test_every else "no",
-        eval_steps=test_every,
         save_strategy="no",
-        seed=seed,
         report_to=[],
         disable_tqdm=True,
         use_cpu=True,
     )
-    return transformers.Trainer(
-        model, arguments, train_dataset=rows[TEST_ROWS:], eval_dataset=rows[:TEST_ROWS]
-    )
+    return transformers.Trainer(model, arguments, train_dataset=rows)
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as output:
-        new_trainer(Path(sys.argv[1]), output, float(sys.argv[2]), int(sys.argv[3])).train()
+        new_trainer(Path(sys.argv[1]), output, int(sys.argv[2])).train()

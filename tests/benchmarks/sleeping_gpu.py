@@ -6,8 +6,8 @@ A batch ends at a deadline, so its real computation and the local optimizer step
 time. The sleeps after each push and each mean are added to gradfold's real work. The training waits
 for the file GATE, so that the imports are not measured: one GPU needs them, too.
 
-Prints "step NUMBER TIME" at the end of each step of the job, and "state NUMBER" if the loop reads
-the state, as for a checkpoint.
+Prints "step NUMBER TIME" at the end of each step of the script, and "state NUMBER" if the loop
+reads the state, as for a checkpoint.
 """
 
 import os

@@ -54,10 +54,13 @@ class Machine(network.Machine):
         self._copier, self._commands = None, 0
         self.shell(f"ip route add 10.9.0.0/16 via 10.9.{number + 1}.1")
 
-    def limit_link(self, mbit):
-        limit = f"root tbf rate {mbit}mbit burst 16kb latency 100ms"
+    def limit_link(self, mbit, burst_kb=16):
+        limit = f"root tbf rate {mbit}mbit burst {burst_kb}kb latency 100ms"
         self.shell(f"tc qdisc replace dev eth0 {limit}")
         self._router.shell(f"tc qdisc replace dev {self._cable} {limit}")
+
+    def lock_congestion_control(self, name):
+        self.shell(f"ip route replace 10.9.0.0/16 via 10.9.{self.number + 1}.1 congctl lock {name}")
 
     def put_behind_nat(self):
         self._router.shell(f"nft add element ip router behind_nat {{ {self.address} }}")
