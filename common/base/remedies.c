@@ -15,7 +15,7 @@ enum {
     USUAL_REPLICAS = 4,           /* of a Trainer with local steps */
     LOCAL_STEPS_MIN = 8,
     LOCAL_STEPS_MAX = 32, /* more cost too much loss */
-    ROUNDS_MIN = 30       /* as in gradfold/_elastic/local_rounds.py */
+    ROUNDS_MIN = 30       /* docs/slow-links.md recommends so many */
 };
 
 static double larger_of(double a, double b)

@@ -141,20 +141,30 @@ static bool vote_is_over(const struct core *core, const struct worker *leader)
     return voted + missing < VOTERS_MIN || count_votes(elastic, leader->state.hash) > 1;
 }
 
-/* The wait for a worker beside the coordinator is never longer than the leader's save would be. */
-static bool awaits_better_saver(const struct core *core, const struct worker *leader)
+/* Returns until when the order waits for the vote of a worker beside the coordinator, or 0. That
+ * wait is never longer than the leader's save would be. */
+static uint64_t better_saver_due_ms(const struct core *core, const struct worker *leader)
 {
     const struct elastic_job *elastic = leader->elastic;
     const uint64_t wait_ms = least((uint64_t)leader->status.push_ms * SAVE_PUSHES_MIN, VOTE_MS);
-    if (!worker_has_position(leader) || worker_is_beside_coordinator(leader) ||
-        core->now_ms >= elastic->save.ordered_ms + wait_ms)
-        return false;
+    if (!worker_has_position(leader) || worker_is_beside_coordinator(leader))
+        return 0;
     for (size_t i = 0; i < elastic->n_workers; i++) {
         const struct worker *worker = worker_at(elastic, i);
-        if (worker_is_beside_coordinator(worker) && may_vote_later(worker) && keeps_up(worker))
-            return true;
+        const bool comes_soon = may_vote_later(worker) && keeps_up(worker) &&
+                                worker_is_responsive(worker, core->now_ms);
+        if (comes_soon && worker_is_beside_coordinator(worker))
+            return elastic->save.ordered_ms + wait_ms;
     }
-    return false;
+    return 0;
+}
+
+uint64_t saves_next_review_ms(const struct core *core, const struct elastic_job *elastic)
+{
+    const struct worker *leader =
+        elastic->save.stage == SAVE_VOTING ? leading_voter(elastic) : NULL;
+    const uint64_t due_ms = leader == NULL ? 0 : better_saver_due_ms(core, leader);
+    return due_ms > core->now_ms ? due_ms : NO_WAKE;
 }
 
 static void choose_saver(struct core *core, struct elastic_job *elastic)
@@ -163,8 +173,9 @@ static void choose_saver(struct core *core, struct elastic_job *elastic)
     struct worker *leader = leading_voter(elastic);
     if (leader == NULL)
         return;
-    if (save->stage == SAVE_VOTING &&
-        (!vote_is_over(core, leader) || awaits_better_saver(core, leader)))
+    if (save->stage == SAVE_VOTING && !vote_is_over(core, leader))
+        return;
+    if (save->stage == SAVE_VOTING && core->now_ms < better_saver_due_ms(core, leader))
         return;
     /* A late voter replaces the winner only with fewer NaNs. Any other change would restart the
      * upload again and again. */

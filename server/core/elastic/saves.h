@@ -34,6 +34,8 @@
 
 /* Advances the order: lets it lapse, chooses its saver, or commits it. */
 void saves_review(struct core *core, struct elastic_job *elastic);
+/* When the order can advance without a further claim, or NO_WAKE. */
+uint64_t saves_next_review_ms(const struct core *core, const struct elastic_job *elastic);
 
 /* What a waiting worker must do next, unless it wants work. May order a checkpoint. */
 enum order saves_direct(struct core *core, struct worker *worker);

@@ -184,6 +184,7 @@ static void serve_elastic_job(struct core *core, struct update *update, struct e
         else if (worker->status.is_waiting)
             wake_by(core, elastic, worker->deadline_ms);
     }
+    wake_by(core, elastic, saves_next_review_ms(core, elastic));
 }
 
 void claims_serve(struct core *core, struct update *update)
@@ -513,6 +514,7 @@ void claim_take(struct core *core, const struct event *event, struct update *upd
     if (claim->want == WANT_STEP)
         placement_retire_means(elastic, core->now_ms);
     answer_or_wait(core, update, worker, is_of_use);
+    wake_by(core, elastic, saves_next_review_ms(core, elastic));
     /* What this worker has reported may change the orders of the others. */
     for (size_t i = 0; i < elastic->n_workers; i++)
         if (elastic->workers[i]->is_waiting && elastic->workers[i] != &worker->status)

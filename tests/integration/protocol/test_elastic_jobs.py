@@ -529,11 +529,12 @@ class Votes(ElasticCase):
         self.assertEqual(self.vote(0, 2, **local), wire.SAVE)
         self.assertEqual(self.workers[1].wait(far).result.order, wire.START)
 
-    def test_a_short_save_does_not_wait_for_a_worker_beside_the_coordinator(self):
+    def test_the_wait_for_a_worker_beside_the_coordinator_ends_without_a_further_claim(self):
         paths = [wire.new("ServerPath", server=0, is_local=True)]
         self.claim(0, wire.WANT_NOTHING, self.workers[0], paths=paths)
         self.vote(1, 2)
-        self.assertEqual(self.vote(2, 2), wire.SAVE)
+        reply = self.claim(1, wire.WANT_STEP, self.workers[2], state_hash=2, push_ms=50)
+        self.assertEqual(reply.order, wire.SAVE)
 
     def test_the_order_lapses_if_its_saver_is_unresponsive(self):
         self.vote(0, 2)
