@@ -134,7 +134,7 @@ class _AtChosenSteps(transformers.TrainerCallback, ExportableState):
     """Asks for an evaluation in step 1, a log in step 7, and the end in step 13."""
 
     def __init__(self):
-        self._begun, self._ended = [], []
+        self._begun, self._ended, self._epochs, self._draws, self._saves = [], [], [], [], []
 
     def state(self):
         return {"args": {}, "attributes": {}}
@@ -145,11 +145,16 @@ class _AtChosenSteps(transformers.TrainerCallback, ExportableState):
 
     def on_step_end(self, args, state, control, **_):
         self._ended.append(state.global_step)
-        control.should_log |= state.global_step == 7
+        self._epochs.append(state.epoch)
+        self._draws.append(torch.rand(()).item())
+        self._saves += [state.global_step] * control.should_save
+        control.should_log = state.global_step == 7
         control.should_training_stop |= state.global_step == 13
 
     def on_train_end(self, args, state, control, **_):
         assert self._begun == self._ended == list(range(1, state.global_step + 1))
+        assert len(set(self._epochs)) == len(set(self._draws)) == state.global_step
+        assert self._saves == [6, 10, 16], "each request of save_steps=5 must be seen once"
 
 
 class _EvaluateTrainingData(transformers.TrainerCallback):

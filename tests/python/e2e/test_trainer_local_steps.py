@@ -2,6 +2,7 @@
 # ruff: noqa: F811
 
 import json
+import math
 import os
 import signal
 
@@ -116,6 +117,7 @@ def test_what_local_steps_cannot_serve_is_refused(training, name, options, text)
 
 def test_requests_of_callbacks_take_effect_at_the_end_of_their_round(training, name):
     options = {"flaw": "a callback for chosen steps", "logging_steps": 100, "eval_steps": 100}
+    options |= {"save_strategy": "steps", "save_steps": 5}
     alone = training(name, elastic=ROUNDS, **options).start("A")
     result = alone.result("A")
     assert steps_with("eval_loss", result) == [4]
@@ -134,8 +136,9 @@ def test_a_new_job_from_the_last_checkpoint_makes_no_further_step(training, name
 
 def test_shares_without_labels_do_not_lower_the_logged_loss(training, name):
     options = {"flaw": "batches without labels", "max_steps": 12, "learning_rate": 1e-5}
-    plain, alone = plain_and_alone(training, name, elastic=ROUNDS | {"microbatches": 6}, **options)
-    assert alone["output"][1] == pytest.approx(plain["output"][1], rel=0.01)
+    alone = training(name, elastic=ROUNDS | {"microbatches": 6}, **options).start("A").result("A")
+    untrained_loss = math.log(64)  # of a model with 64 tokens
+    assert alone["output"][1] == pytest.approx(untrained_loss, rel=0.01)
 
 
 def test_a_worker_with_different_local_steps_is_refused(training, name):

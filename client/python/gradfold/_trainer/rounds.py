@@ -105,7 +105,7 @@ class Rounds:
         self._steps: list[list[Any]] = []  # the batches of each step of the round
         self._given_steps = 0  # that the Trainer has got
         self._first_step = 0  # the Trainer's global_step at the round's beginning
-        self._requests: set[str] = set()  # of callbacks, which wait for the end of the round
+        self._requests: dict[int, set[str]] = {}  # that wait, by the id of their callback
 
     def check_number(self, job: str) -> None:
         """Refuses a training of too few rounds, or warns. No round is longer than an epoch."""
@@ -154,6 +154,11 @@ class Rounds:
     def has_further_step(self) -> bool:
         return self._given_steps < len(self._steps)
 
+    @property
+    def further_batches(self) -> int:
+        """The number of batches that are read, but that the Trainer has not got yet."""
+        return sum(map(len, self._steps[self._given_steps :]))
+
     def next_batches(self) -> list[Any]:
         """Returns a copy, because the Trainer may change batches that a replica still needs."""
         self._given_steps += 1
@@ -197,14 +202,26 @@ class Rounds:
 
     # -- Callbacks ---------------------------------------------------------------------------------
 
-    def hold_requests(self, control: Any) -> None:
-        self._requests |= {name for name in _REQUESTS if getattr(control, name)}
-        for name in _REQUESTS:
-            setattr(control, name, False)
+    def move_requests(self, event: str, callback: Any, control: Any) -> None:
+        """Makes a request count as if the callback had made it at the end of the round's last step.
 
-    def release_requests(self, control: Any) -> None:
-        while self._requests:
-            setattr(control, self._requests.pop(), True)
+        So later callbacks see it only once, when it takes effect, and earlier ones cannot erase it.
+        """
+        if self.has_further_step:
+            waiting = self._requests.setdefault(id(callback), set())
+            waiting.update(name for name in _REQUESTS if getattr(control, name))
+            for name in _REQUESTS:
+                setattr(control, name, False)
+        elif event == "on_step_end":
+            for name in self._requests.pop(id(callback), ()):
+                setattr(control, name, True)
+
+    def move_other_requests(self, event: str, control: Any) -> None:
+        """After an event. A callback may have returned a new control, or have removed itself."""
+        self.move_requests(event, None, control)
+        if event == "on_step_end" and not self.has_further_step:
+            for name in set().union(*self._requests.values()):
+                setattr(control, name, True)
 
     def rates(self) -> list[float]:
         return [float(group["lr"]) for group in self._trainer.optimizer.param_groups]

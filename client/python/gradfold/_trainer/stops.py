@@ -6,7 +6,7 @@ That also holds if all workers make it in one step, because a zone takes its mac
 The stop of an epoch changes the data of all workers, so it follows the same rule.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from transformers.trainer_callback import DefaultFlowCallback, ExportableState
@@ -35,6 +35,7 @@ class Stops:
     Attributes:
         shared: Who has ended the job, or None.
         private: Who has ended this worker, or None. The Trainer does not see that stop.
+        after_callback: Gets the event, the callback and the control after each callback.
     """
 
     def __init__(self, handler: Any) -> None:
@@ -42,6 +43,7 @@ class Stops:
         self._call_original = handler.call_event  # a library may have replaced it, as SetFit does
         self.shared: str | None = None
         self.private: str | None = None
+        self.after_callback: Callable[[str, Any, Any], None] = lambda *_: None
         self._is_planned_end = self._ends_epoch = self._is_in_epoch = False
         self._caller: tuple[Any, str] = None, "the script"  # a callback may cause further events
 
@@ -73,6 +75,7 @@ class Stops:
             self._caller = callback, f"{type(callback).__name__}.{event}()"
             yield callback
             self._take_flags(control)
+            self.after_callback(event, callback, control)
 
     def _take_flags(self, control: Any) -> None:
         """Notes new stops as those of the caller, and leaves only the shared ones set."""

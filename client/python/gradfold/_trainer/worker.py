@@ -222,6 +222,7 @@ class Worker:
             trainer, length, options.microbatches, first_batches, options.non_finite
         )
         planned.check_number(self._job)
+        self._stops.after_callback = planned.move_requests
         log_line(
             f"{planned.replicas} replicas make {length} local steps in each round. Logs, "
             "evaluations, saves, stops and SIGTERM wait for the end of a round. In the other "
@@ -615,7 +616,7 @@ class Worker:
             self._run_round(model, self._rounds)
         else:
             self._rounds.check_count()
-        self._seed("update", self._job_step)
+        self._seed("update", self._trainer.state.global_step)
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
         trainer = self._trainer
@@ -635,7 +636,8 @@ class Worker:
         if event == "on_step_begin" and not self._batches:
             raise checks.refusal(f"it has a training loop of its own. {checks.USE_TORCHRUN}")
         if event == "on_step_end":
-            state.epoch = self._epoch + self._reader.batches / self._epoch_length
+            batches = self._reader.batches - (self._rounds.further_batches if self._rounds else 0)
+            state.epoch = self._epoch + batches / self._epoch_length
         if self._is_muted:
             control.should_log = control.should_evaluate = control.should_save = False
             return control
@@ -652,13 +654,11 @@ class Worker:
     def _call_event_of_round(
         self, current: rounds.Rounds, event: str, args: Any, state: Any, control: Any, **kwargs: Any
     ) -> Any:
-        if event == "on_step_end" and not current.has_further_step:
-            current.release_requests(control)
         rates = current.rates()
         control = self._stops.call_event(event, args, state, control, **kwargs)
         current.check_rates(rates, event)
+        current.move_other_requests(event, control)
         if current.has_further_step:
-            current.hold_requests(control)
             self._stops.hold_back(control)
         return control
 
