@@ -1,5 +1,6 @@
 """Scripts for one GPU with tiny models, and what runs them in test_elastic_trainer.py."""
 
+import copy
 import itertools
 import os
 import random
@@ -157,6 +158,32 @@ class _AtChosenSteps(transformers.TrainerCallback, ExportableState):
         assert self._saves == [6, 10, 16], "each request of save_steps=5 must be seen once"
 
 
+class _ReturnsCopy(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        return copy.copy(control)
+
+
+class _SavesAndLogs(transformers.TrainerCallback):
+    """Its request is followed by an event of its own."""
+
+    def __init__(self, trainer):
+        self._trainer = trainer
+
+    def on_step_end(self, args, state, control, **_):
+        control.should_save = state.global_step == 7
+        self._trainer.log({"own": 1})
+
+
+class _AsksForSave(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        control.should_save |= state.global_step == 7
+
+
+def _copy_control_before_a_request(trainer):
+    trainer.add_callback(_ReturnsCopy())
+    trainer.add_callback(_AsksForSave())
+
+
 class _EvaluateTrainingData(transformers.TrainerCallback):
     def __init__(self, trainer):
         self._trainer = trainer
@@ -203,6 +230,8 @@ FLAWS = {
     "a weight of the loss": _add_foreign_weight,
     "a callback for gradients": lambda trainer: trainer.add_callback(_Gradients()),
     "a callback for chosen steps": lambda trainer: trainer.add_callback(_AtChosenSteps()),
+    "a request before an event": lambda trainer: trainer.add_callback(_SavesAndLogs(trainer)),
+    "a request after a copy": _copy_control_before_a_request,
     "SparseAdam": _use_sparse_adam,
     "a callback for the rate": lambda trainer: trainer.add_callback(_Rate()),
 }

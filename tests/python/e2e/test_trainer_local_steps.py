@@ -127,6 +127,14 @@ def test_requests_of_callbacks_take_effect_at_the_end_of_their_round(training, n
     assert log.count("fewer than 8 rounds of 4 local steps") == 1
 
 
+@pytest.mark.parametrize("flaw", ["a request before an event", "a request after a copy"])
+def test_no_callback_erases_a_request_that_waits(training, name, flaw):
+    options = {"flaw": flaw, "max_steps": 12, "save_strategy": "no"}
+    alone = training(name, elastic=ROUNDS, **options).start("A")
+    alone.result("A")
+    assert [path.name for path in (alone.folder / "A").glob("checkpoint-*")] == ["checkpoint-10"]
+
+
 def test_a_new_job_from_the_last_checkpoint_makes_no_further_step(training, name):
     first = training(name, max_steps=13, elastic=ROUNDS).start("A")
     first.result("A")

@@ -106,6 +106,7 @@ class Rounds:
         self._given_steps = 0  # that the Trainer has got
         self._first_step = 0  # the Trainer's global_step at the round's beginning
         self._requests: dict[int, set[str]] = {}  # that wait, by the id of their callback
+        self._released: set[str] = set()  # those that have stopped waiting, in this round
 
     def check_number(self, job: str) -> None:
         """Refuses a training of too few rounds, or warns. No round is longer than an epoch."""
@@ -135,6 +136,7 @@ class Rounds:
         length = min(length, state.max_steps - state.global_step)
         self._steps, self._given_steps, self._first_step = [first], 0, state.global_step
         self._requests.clear()
+        self._released.clear()
         while len(self._steps) < length:
             position += len(self._steps[-1])
             batches = read(int(min(whole, self._epoch_batches - position)))
@@ -215,13 +217,17 @@ class Rounds:
         elif event == "on_step_end":
             for name in self._requests.pop(id(callback), ()):
                 setattr(control, name, True)
+                self._released.add(name)
 
-    def move_other_requests(self, event: str, control: Any) -> None:
-        """After an event. A callback may have returned a new control, or have removed itself."""
-        self.move_requests(event, None, control)
+    def move_other_requests(self, event: str, given: Any, returned: Any) -> None:
+        """After an event. A callback may have removed itself, or have returned a new control."""
+        self.move_requests(event, None, returned)
         if event == "on_step_end" and not self.has_further_step:
-            for name in set().union(*self._requests.values()):
-                setattr(control, name, True)
+            missed = set().union(*self._requests.values())
+            if returned is not given:
+                missed |= self._released
+            for name in missed:
+                setattr(returned, name, True)
 
     def rates(self) -> list[float]:
         return [float(group["lr"]) for group in self._trainer.optimizer.param_groups]

@@ -52,6 +52,8 @@ class Stops:
         if event in ("on_epoch_begin", "on_epoch_end"):
             self._is_in_epoch, self._ends_epoch = event == "on_epoch_begin", False
         self._take_flags(control)
+        if outer[0] is not None:  # what a callback has done before it causes this event is its own
+            self.after_callback(event, outer[0], control)
         callbacks = handler.callbacks
         handler.callbacks = _CallbackList(callbacks, self._each(callbacks, event, control))
         try:

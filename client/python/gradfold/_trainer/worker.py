@@ -655,9 +655,9 @@ class Worker:
         self, current: rounds.Rounds, event: str, args: Any, state: Any, control: Any, **kwargs: Any
     ) -> Any:
         rates = current.rates()
-        control = self._stops.call_event(event, args, state, control, **kwargs)
+        given, control = control, self._stops.call_event(event, args, state, control, **kwargs)
         current.check_rates(rates, event)
-        current.move_other_requests(event, control)
+        current.move_other_requests(event, given, control)
         if current.has_further_step:
             self._stops.hold_back(control)
         return control
