@@ -115,6 +115,7 @@ SYSTEM_ONLY = {
     "common/base": PURE_HEADERS
     | {
         "dirent.h",
+        "emmintrin.h",
         "fcntl.h",
         "grp.h",
         "linux/magic.h",
