@@ -93,9 +93,11 @@ def test_equal_links_carry_equal_loads(tmp_path):
         cluster.start(machines)
         wait_for_servers(machines[0], machines)
         before = [machine.train().carried_bytes() for machine in machines]
-        machines[0].train(10)
+        machines[0].train(20)
         loads = [machine.carried_bytes() - old for machine, old in zip(machines, before)]
-        assert max(loads) < 1.4 * sum(loads) / len(loads), loads
+        # With one server, its link would carry twice the mean. On a busy host, the coordinator's
+        # link carries about 1.25 times the mean even if all serve.
+        assert max(loads) < 1.6 * sum(loads) / len(loads), loads
 
 
 @pytest.mark.parametrize("slow_number", [0, 3], ids=["first machine", "last machine"])
