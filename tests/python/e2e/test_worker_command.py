@@ -352,10 +352,13 @@ def test_a_resumed_worker_whose_folder_takes_no_file_is_an_error(start, tmp_path
 @pytest.mark.slow
 def test_the_command_for_local_steps_reaches_the_trainer_and_further_machines(start, tmp_path):
     command = pasted("docs/slow-links.md", "--local-steps 8").replace("0.0.0.0:7433", "127.0.0.1:0")
-    words = command.replace("train.py", "trains.py out go").split()
+    (tmp_path / "trains.py").write_text(TRAINS.replace("max_steps=8", "max_steps=12"), "utf-8")
+    (tmp_path / "go").touch()
+    words = command.replace("train.py", f"trains.py out {tmp_path}/go").split()
     training = start(*words[words.index("--listen") :])
     assert training.status() == 0
-    assert re.findall(r"^step (\d+)", training.output(), re.M) == ["4", "8"]  # two short epochs
+    assert "4 replicas make 8 local steps" in training.output()
+    assert "step 12" in training.output()
     line = ["gradfold", "line", "--job", "chat", "--show-secret"]
     printed = subprocess.check_output(line, env=network.environment(tmp_path / "home"), text=True)
     assert "--rounding fine --local-steps 8" in printed
