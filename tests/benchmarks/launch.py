@@ -1,4 +1,4 @@
-"""Starts gradfold on the machines of ethernet.py."""
+"""Starts gradfold on the machines of support/network.py."""
 
 import os
 import subprocess
@@ -6,7 +6,9 @@ import sys
 import time
 from pathlib import Path
 
-import ethernet
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
+
+import network
 
 TOP = Path(__file__).resolve().parents[2]
 BUILD = Path(os.environ.get("GRADFOLD_BUILD", TOP / "build/release")).resolve()
@@ -50,7 +52,7 @@ def new_token(variables):
 def torchrun(machine, machines, ranks=1):
     """Returns the command that starts the ranks of one machine. A script must follow."""
     size = [f"--nnodes={machines}", f"--nproc-per-node={ranks}"]
-    place = [f"--node-rank={machine}", f"--master-addr={ethernet.address(0)}"]
+    place = [f"--node-rank={machine}", f"--master-addr={network.address(0)}"]
     return [sys.executable, "-m", "torch.distributed.run", *size, *place]
 
 

@@ -37,14 +37,6 @@ class Setting:
     speed: float  # time runs so much faster: sleeps are shorter, and links are faster
 
 
-def limit_link(machine, mbit):
-    """With packets of 64 kB and BBR, the shaper would cause losses that real links lack."""
-    segments = min(max(int(mbit / 12), 2), 44)  # a packet takes about 1 ms, if the link is fast
-    machine.limit_link(mbit, burst_kb=max(3 * (segments + 1), int(mbit / 4)))
-    machine.shell(f"ip link set eth0 gso_max_segs {segments}")
-    machine.lock_congestion_control("cubic")
-
-
 def start(cluster, machines, options):
     first, *others = machines
     line = first.run(cluster.first_command(*options)).printed_line()
@@ -81,7 +73,7 @@ def measure(setting, local_steps, baseline, model, logs):
         machines = [cluster.add() for _ in range(MACHINES)]
         mbit = setting.mbit * setting.speed * TRAINED_PARAMETERS / LARGE_PARAMETERS
         for machine in machines:
-            limit_link(machine, mbit)
+            machine.limit_link(mbit, queue_ms=100)
         start(cluster, machines, options)
         for machine in machines:
             machine.wait_until(lambda machine=machine: "ready\n" in machine.output(), "the imports")

@@ -32,6 +32,18 @@ def end_group(process):
     process.wait()
 
 
+def start_group(stack, command, **options):
+    """Starts a process that ends with the ExitStack, with its children. options: of Popen"""
+    process = subprocess.Popen(
+        command,
+        start_new_session=True,
+        preexec_fn=end_with_parent,
+        **{"stdin": subprocess.DEVNULL, **options},
+    )
+    stack.callback(end_group, process)
+    return process
+
+
 def reports_of(command, environment=None):
     """Runs a command and returns its reports, which are lines of JSON. Deletes its temporary
     files. `environment` replaces the environment of this process."""

@@ -14,7 +14,6 @@ import signal
 import subprocess
 import sys
 import tty
-from pathlib import Path
 
 import network
 import pytest
@@ -48,19 +47,10 @@ class Machine(network.Machine):
 
     def __init__(self, cluster, number):
         super().__init__(cluster, number)
-        self.number, self.endpoint = number, f"{self.address}:{PORT}"
-        self._router, self._cable = cluster.server, f"cable{number}"
+        self.endpoint = f"{self.address}:{PORT}"
         self._variables = network.environment(self.folder) | cluster.variables
         self._copier, self._commands = None, 0
-        self.shell(f"ip route add 10.9.0.0/16 via 10.9.{number + 1}.1")
-
-    def limit_link(self, mbit, burst_kb=16):
-        limit = f"root tbf rate {mbit}mbit burst {burst_kb}kb latency 100ms"
-        self.shell(f"tc qdisc replace dev eth0 {limit}")
-        self._router.shell(f"tc qdisc replace dev {self._cable} {limit}")
-
-    def lock_congestion_control(self, name):
-        self.shell(f"ip route replace 10.9.0.0/16 via 10.9.{self.number + 1}.1 congctl lock {name}")
+        self.connect()
 
     def put_behind_nat(self):
         self._router.shell(f"nft add element ip router behind_nat {{ {self.address} }}")
@@ -81,10 +71,8 @@ class Machine(network.Machine):
         network_part = f"10.9.{self.number + 1}"
         self.address = f"{network_part}.77"
         self.endpoint = f"{self.address}:{PORT}"
-        self.shell(
-            f"ip address add {self.address}/24 dev eth0\n"
-            f"ip route add 10.9.0.0/16 via {network_part}.1"
-        )
+        self.shell(f"ip address add {self.address}/24 dev eth0")
+        self.connect()
 
     def change_to_ipv6(self):
         network_part = f"fd09:{self.number + 1}:"
@@ -197,9 +185,7 @@ class Machine(network.Machine):
 
     def carried_bytes(self):
         """Returns the bytes that the link has carried in both directions."""
-        table = Path(f"/proc/{self.keeper.pid}/net/dev").read_text("ascii")
-        counts = re.search("eth0:(.*)", table)[1].split()
-        return int(counts[0]) + int(counts[8])
+        return sum(self.link_bytes())
 
     def processes(self):
         """Returns the ids of all processes on the machine."""
@@ -244,12 +230,15 @@ class Cluster(network.Network):
     Args:
         seconds: The time of a micro-batch, until hurry().
         variables: For all commands, such as a PATH with a different version.
+        paths: The delay and the losses between the machines.
     """
 
-    def __init__(self, folder, steps=400, elements=2**15, seconds=0.03, variables=None):
+    def __init__(
+        self, folder, steps=400, elements=2**15, seconds=0.03, variables=None, paths=network.NEAR
+    ):
         if not shutil.which("nft"):
             pytest.skip("needs nftables")
-        super().__init__(folder, machines=0, start_server=False)
+        super().__init__(folder, machines=0, start_server=False, paths=paths)
         self.steps, self.elements, self.variables = steps, elements, variables or {}
         self.program = [sys.executable, sleeping_loop.__file__, steps, elements, seconds]
         self.program.append(folder / "hurry")

@@ -6,3 +6,7 @@ foreach(name delays hanging_disk name_server)
     set_target_properties(${name} PROPERTIES C_VISIBILITY_PRESET default
         LIBRARY_OUTPUT_DIRECTORY ${CMAKE_RUNTIME_OUTPUT_DIRECTORY}/tests)
 endforeach()
+
+add_executable(delay_line delay_line.c)
+set_target_properties(delay_line PROPERTIES
+    RUNTIME_OUTPUT_DIRECTORY ${CMAKE_RUNTIME_OUTPUT_DIRECTORY}/tests)

@@ -17,10 +17,12 @@ import time
 
 import pytest
 from members import Cluster, expect_status_0
+from network import NEAR, Paths
 
 FAULTS = int(os.environ.get("GRADFOLD_TEST_FAULTS") or 60)
 FAULTS_IN_JOB = 20
 KINDS = ["kill", "vanish", "sigterm", "lose disk", "replace", "freeze", "partition"]
+DISTANT = Paths(round_trip_ms=80, loss_percent=0.1)
 FAULT_SECONDS = [0, 0.5, 2, 4, 8, 14]  # on both sides of the timeouts
 
 
@@ -84,13 +86,23 @@ def play_round(cluster, machines, plan, faults_max):
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("first_fault", range(0, FAULTS, FAULTS_IN_JOB))
-def test_random_faults_of_machines_give_the_oracles_bits(tmp_path, first_fault):
+@pytest.mark.parametrize(
+    "first_fault, paths",
+    [
+        *(
+            pytest.param(first, NEAR, id=f"near-{first}")
+            for first in range(0, FAULTS, FAULTS_IN_JOB)
+        ),
+        pytest.param(0, DISTANT, id="distant"),
+    ],
+)
+def test_random_faults_of_machines_give_the_oracles_bits(tmp_path, first_fault, paths):
     seed = int(os.environ.get("GRADFOLD_TEST_SEED") or random.randrange(10**9))
     print(f"GRADFOLD_TEST_SEED={seed}, the logs are in {tmp_path}")
     plan = random.Random(f"{seed} {first_fault}")
     faults, kinds = min(FAULTS_IN_JOB, FAULTS - first_fault), []
-    with Cluster(tmp_path, steps=50 * FAULTS_IN_JOB, elements=2**15, seconds=0.08) as cluster:
+    steps = 50 * FAULTS_IN_JOB if paths == NEAR else 20 * FAULTS_IN_JOB  # each costs round trips
+    with Cluster(tmp_path, steps, elements=2**15, seconds=0.08, paths=paths) as cluster:
         machines = cluster.start([cluster.add() for _ in range(plan.randint(3, 5))])
         for machine in machines:
             machine.wait_for_members(machines)

@@ -6,7 +6,6 @@ import sys
 import pytest
 from network import SERVER, Network, environment
 
-SHAPER = "root tbf rate 50mbit burst 128kb latency 50ms"
 BYTES = 4 << 20
 
 CLIENT = f"""
@@ -44,8 +43,7 @@ def run_client(machine, variables):
 def test_bytes_on_a_slow_link(tmp_path, setting, least, most):
     with Network(tmp_path, machines=1) as network:
         machine = network.machines[0]
-        network.server.shell(f"tc qdisc add dev cable0 {SHAPER}")
-        machine.shell(f"tc qdisc add dev eth0 {SHAPER}")
+        machine.limit_link(50)
         token = network.server.shell("gradfoldctl token new --quiet --job slow").strip()
         assert run_client(machine, f"GRADFOLD_TOKEN='{token}' GRADFOLD_LOSSLESS={setting}") == ""
         counters = machine.shell("grep eth0: /proc/net/dev").split(":")[1].split()
