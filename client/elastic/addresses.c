@@ -29,16 +29,17 @@ static struct server_view *add_server(struct loop_job *job, size_t name)
     if (servers->n == SERVERS_MAX)
         return NULL;
     gf_code code = client_copy_link(job->client, job->given, name, 0, &server.control, &error);
-    for (unsigned i = 0; i <= job->n_io_threads && code == GF_OK; i++)
-        code = client_copy_link(job->client, job->given, name, i, &server.data[i], &error);
+    if (code == GF_OK)
+        code = client_copy_link(job->client, job->given, name, 0, &server.data[0], &error);
     if (code != GF_OK) {
         loop_fail_with(job, &error);
         return NULL;
     }
     server.control->lossless = LINK_LOSSLESS_OFF;
     if (job->spec.has_rounding) /* rounding saves bytes only because the result compresses well */
-        data_link_each (link, job, &server)
-            (*link)->lossless = LINK_LOSSLESS_ALWAYS;
+        server.data[0]->lossless = LINK_LOSSLESS_ALWAYS;
+    if (!server_add_chunk_links(job, &server, job->n_io_threads))
+        return NULL;
     servers->all[servers->n] = server;
     return &servers->all[servers->n++];
 }
@@ -84,8 +85,9 @@ static void add_address(struct loop_job *job, size_t name, const char *ip)
     *entry = (struct server_view){
         .control = before.control, .name = name, .is_listed = true, .used_run = before.used_run};
     memcpy(entry->data, before.data, sizeof entry->data);
+    entry->n_chunk_links = before.n_chunk_links;
     pin_link(job, entry->control, job->given->links[name].text, ip);
-    data_link_each (link, job, entry)
+    data_link_each (link, entry)
         pin_link(job, *link, job->given->links[name].text, ip);
 }
 
@@ -155,8 +157,9 @@ void addresses_learn(struct loop_job *job, const Gradfold__V1__Member *member)
                                   .awaited_until_ms = is_present ? now_ms + SUSPECT_MS : 0,
                                   .heard_ms = now_ms - silent_ms};
     memcpy(entry->data, before.data, sizeof entry->data);
+    entry->n_chunk_links = before.n_chunk_links;
     redirect_link(job, entry->control, &address, member->address);
-    data_link_each (link, job, entry)
+    data_link_each (link, entry)
         redirect_link(job, *link, &address, member->address);
 }
 

@@ -137,6 +137,7 @@ static struct step_costs costs_of_last_step(const gf_loop *loop)
                                .microbatch_s =
                                    (double)recent_times_usual(&work->program_times) / 1e6,
                                .adding_s = (double)recent_times_usual(&work->adding_times) / 1e6,
+                               .computing_s = (double)lap_us[TIME_COMPUTING] / 1e6,
                                .exchange_s = (double)exchange_us / 1e6,
                                .update_s = (double)lap_us[TIME_UPDATE] / 1e6,
                                .gradient_bytes = work->layout.offsets[work->layout.n_gradients],

@@ -291,7 +291,7 @@ static bool timeout_runs(const struct loop_job *job, const struct server_view *s
 static bool has_data_link_to_other_process(const struct loop_job *job,
                                            const struct server_view *server, uint32_t process_id)
 {
-    data_link_each (link, job, server) {
+    data_link_each (link, server) {
         const struct link_activity data = call_activity(job->client, *link);
         if (data.is_connected && data.process_id != process_id)
             return true;

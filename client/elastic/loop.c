@@ -8,6 +8,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h>
 
 #include "elastic/determinism.h"
 #include "elastic/diagnostics.h"
@@ -406,6 +407,20 @@ static bool resume_step(gf_loop *loop)
     return true;
 }
 
+/* A micro-batch lasts until the program asks for the next one, because many programs work after
+ * the push, for example to load the next batch. A micro-batch with the weight 0 is not timed: the
+ * program has skipped it, so the worker would seem fast. */
+static void note_end_of_microbatch(gf_loop *loop)
+{
+    struct step *work = &loop->work;
+    if (work->until_push_us == 0)
+        return;
+    const uint64_t after_push_us = clock_now_us() - loop->computing_from_us;
+    recent_times_add(&work->microbatch_times, work->until_push_us + after_push_us);
+    recent_times_add(&work->program_times, loop->before_push_us + after_push_us);
+    work->until_push_us = 0;
+}
+
 static bool advance_microbatch(gf_loop *loop)
 {
     if (loop->phase == PHASE_COMPUTING)
@@ -420,6 +435,8 @@ static bool advance_microbatch(gf_loop *loop)
             loop,
             "a step has one pass over its micro-batches, and this is a second one. Make a step of "
             "each pass in the same job, such as one for even steps and one for odd steps");
+    if (loop->phase == PHASE_PUSHED)
+        note_end_of_microbatch(loop);
     stopwatch_switch(&loop->work.stopwatch, TIME_WAITING);
     while (loop->work.outcome == STEP_OPEN) {
         if (loop->is_joined) {
@@ -510,7 +527,7 @@ static void note_begin_of_push(gf_loop *loop, uint32_t weight)
 {
     if (loop->stream.is_open || weight == 0)
         return;
-    recent_times_add(&loop->work.program_times, clock_now_us() - loop->computing_from_us);
+    loop->before_push_us = clock_now_us() - loop->computing_from_us;
     loop->adding_from_us = stopwatch_read(&loop->work.stopwatch, TIME_COMPUTING);
 }
 
@@ -519,6 +536,7 @@ static void note_end_of_push(gf_loop *loop, uint32_t weight)
     const uint64_t computing_us = stopwatch_read(&loop->work.stopwatch, TIME_COMPUTING);
     if (weight > 0)
         recent_times_add(&loop->work.adding_times, computing_us - loop->adding_from_us);
+    loop->computing_from_us = clock_now_us();
 }
 
 bool gf_loop_add_pieces(gf_loop *loop, uint32_t index, const gf_piece *pieces, size_t n,
@@ -557,8 +575,7 @@ static bool push_microbatch(gf_loop *loop, uint32_t index, const void *const *gr
     if (metrics != NULL && weight > 0)
         loop->pushed[layout_metrics(layout, index)] = metrics;
     enter_phase(loop, PHASE_PUSHED);
-    if (weight > 0) /* a skipped micro-batch takes no time, so the worker would seem fast */
-        recent_times_add(&loop->work.microbatch_times, clock_now_us() - loop->computing_from_us);
+    loop->work.until_push_us = weight > 0 ? MAX(clock_now_us() - loop->computing_from_us, 1) : 0;
     if (!loop->comparison.is_active)
         return add_pushed(loop, weight);
     comparison_end(&loop->job, &loop->comparison, &loop->work, loop->pushed, weight);

@@ -95,13 +95,15 @@ struct gf_loop {
 
     /* The current step. */
     struct step work;
-    bool is_replay;             /* see gf_loop_is_replay() */
-    bool has_taken_zeros;       /* the last mean that the program has taken was of a lost step */
-    uint32_t index;             /* of the last micro-batch that the program has got */
-    uint64_t computing_from_us; /* when the program got that micro-batch */
-    uint64_t adding_from_us;    /* the step's time of computing when the push began */
-    uint32_t improvable_steps;  /* steps in a row that a setting would have shortened */
-    const void **pushed;        /* room for the arrays of a micro-batch */
+    bool is_replay;       /* see gf_loop_is_replay() */
+    bool has_taken_zeros; /* the last mean that the program has taken was of a lost step */
+    uint32_t index;       /* of the last micro-batch that the program has got */
+    uint64_t
+        computing_from_us;   /* when the program got that micro-batch, or returned from its push */
+    uint64_t before_push_us; /* the program's time for that micro-batch until its push began */
+    uint64_t adding_from_us; /* the step's time of computing when the push began */
+    uint32_t improvable_steps; /* steps in a row that a setting would have shortened */
+    const void **pushed;       /* room for the arrays of a micro-batch */
     struct gradient_stream stream;
     struct metrics metrics;
 

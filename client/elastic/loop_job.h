@@ -73,7 +73,7 @@ struct loop_job {
     struct server_list *servers; /* see elastic/server_list.h */
     struct link *control;        /* to servers.target, for claims */
     struct link *data;           /* to servers.target, for checkpoints */
-    unsigned n_io_threads;       /* that carry the chunks; 0: those use the link for checkpoints */
+    unsigned n_io_threads;       /* that carry the chunks; 0: the thread that waits does so */
     struct placement *placement; /* see elastic/placement.h; NULL: the caller is no worker */
     /* Is called during each wait, and ends it by a failure. NULL: nothing is watched. */
     bool (*watch)(struct loop_job *job);

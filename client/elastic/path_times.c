@@ -32,8 +32,8 @@ static void add_path_time(struct path_times *times, uint64_t ms, uint64_t scaled
 {
     const uint64_t now_ms = clock_now_ms();
     if (now_ms >= times->valid_until_ms)
-        times->scaled = (struct recent_times){0};
-    recent_times_add(&times->scaled, scaled_us);
+        times->count = 0;
+    times->scaled_us[times->count++ % PATH_TIMES] = MAX(scaled_us, 1);
     times->valid_until_ms = now_ms + MAX(VALID_EXCHANGES * ms, VALID_MS_MIN);
 }
 
@@ -96,11 +96,16 @@ static uint64_t settled_time(const struct recent_times *times)
     return times->count >= TIMES_MIN ? recent_times_usual(times) : 0;
 }
 
+/* The shortest of the recent times. Lost packets and busy processors only lengthen an exchange, often
+ * for several steps, while a slow link makes every exchange slow. */
 static uint32_t valid_time_us(const struct path_times *times)
 {
-    if (clock_now_ms() >= times->valid_until_ms)
+    uint64_t us = UINT32_MAX;
+    if (clock_now_ms() >= times->valid_until_ms || times->count < TIMES_MIN)
         return 0;
-    return (uint32_t)MIN(settled_time(&times->scaled), UINT32_MAX);
+    for (uint64_t i = 0; i < MIN(times->count, PATH_TIMES); i++)
+        us = MIN(us, times->scaled_us[i]);
+    return (uint32_t)us;
 }
 
 void path_times_report(const struct loop_job *job, struct path_message *memory,

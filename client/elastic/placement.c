@@ -6,6 +6,10 @@
 #include <string.h>
 #include <sys/param.h>
 
+enum {
+    ROUND_TRIP_MS_FOR_CONNECTION = 10
+};
+
 bool placement_init(struct loop_job *job, const struct layout *layout)
 {
     job->placement = calloc(1, sizeof *job->placement);
@@ -26,25 +30,39 @@ void placement_free(struct loop_job *job)
 
 /* -- Chunks -- */
 
-struct chunk_place placement_of_shard(const struct loop_job *job, size_t shard, unsigned io_thread)
+static const struct server_view *server_of_shard(const struct loop_job *job, size_t shard)
+{
+    return shard == COORDINATOR ? job->servers->target : job->placement->shards[shard].server;
+}
+
+struct chunk_place placement_of_shard(const struct loop_job *job, size_t shard)
 {
     const struct placement *placement = job->placement;
-    const struct server_view *server =
-        shard == COORDINATOR ? job->servers->target : placement->shards[shard].server;
     return (struct chunk_place){
         .shard = shard,
-        .link = server->data[io_thread],
+        .link = server_of_shard(job, shard)->data[0],
         .part = {.name = shard == COORDINATOR ? NULL : placement->part_name},
         .part_id = placement->shards[shard].part_id};
+}
+
+/* Each shard server begins with a different link, so that all I/O threads get work. */
+static struct link *link_of_chunk(const struct loop_job *job, size_t shard, uint32_t chunk)
+{
+    const struct server_view *server = server_of_shard(job, shard);
+    if (server->n_chunk_links == 0)
+        return server->data[0];
+    const size_t n = job->placement->shards[shard].n_connections;
+    const size_t connection = chunk / job->placement->n_shards % n;
+    return server->data[1 + (shard * n + connection) % server->n_chunk_links];
 }
 
 struct chunk_place placement_of_chunk(const struct loop_job *job, const struct layout *layout,
                                       uint32_t chunk)
 {
     const struct placement *placement = job->placement;
-    const unsigned io_thread = job->n_io_threads > 0 ? 1 + chunk % job->n_io_threads : 0;
     struct chunk_place place =
-        placement_of_shard(job, shard_of_chunk(placement->n_shards, layout, chunk), io_thread);
+        placement_of_shard(job, shard_of_chunk(placement->n_shards, layout, chunk));
+    place.link = link_of_chunk(job, place.shard, chunk);
     place.chunk = chunk / (uint32_t)placement->n_shards +
                   (place.shard == COORDINATOR && placement_is_spread(placement));
     place.first_node = placement->first_nodes[chunk];
@@ -57,6 +75,46 @@ struct chunk_place placement_of_marker(const struct loop_job *job, const struct 
     struct chunk_place place = placement_of_chunk(job, layout, layout->n_chunks - 1);
     place.chunk = is_commit_marker ? place.chunk + 1 : BEGIN_MARKER_CHUNK;
     return place;
+}
+
+/* -- Connections -- */
+
+/* After a lost packet, CUBIC needs a time in proportion to the round trip to regain its rate. With
+ * several connections, a loss slows only one of them. More than these overrun the queue of a link
+ * without losses. */
+static bool choose_connections(struct loop_job *job, struct shard *shard)
+{
+    const uint32_t ms = server_long_path_ms(job, shard->server);
+    const unsigned for_path =
+        (ms + ROUND_TRIP_MS_FOR_CONNECTION / 2) / ROUND_TRIP_MS_FOR_CONNECTION;
+    const unsigned for_threads = howmany(job->n_io_threads, (unsigned)job->placement->n_shards);
+    shard->n_connections = MIN(MAX(MAX(for_path, for_threads), 1), CHUNK_LINKS_MAX);
+    if (shard->n_connections == 1)
+        return true;
+    return server_add_chunk_links(job, shard->server, shard->n_connections);
+}
+
+void placement_end_keep_alive(struct loop_job *job)
+{
+    if (!job->placement->keeps_alive)
+        return;
+    job->placement->keeps_alive = false;
+    server_each (server, job->servers)
+        data_link_each (link, server)
+            call_keep_alive(job->client, *link, false);
+}
+
+void placement_keep_alive(struct loop_job *job, const struct layout *layout)
+{
+    struct placement *placement = job->placement;
+    for (size_t shard = 0; shard < placement->n_shards; shard++) {
+        if (server_long_path_ms(job, placement->shards[shard].server) == 0)
+            continue;
+        placement->keeps_alive = true;
+        for (uint32_t chunk = 0; chunk < layout->n_chunks; chunk++)
+            if (shard_of_chunk(placement->n_shards, layout, chunk) == shard)
+                call_keep_alive(job->client, link_of_chunk(job, shard, chunk), true);
+    }
 }
 
 /* -- Servers -- */
@@ -287,6 +345,9 @@ bool placement_adopt(struct loop_job *job, const struct layout *layout,
         placement->shards[i].server = servers_find_usable(job, placement->shards[i].server_id);
     if (!placement_is_usable(job))
         return loop_fail_as_loss(job, "a shard server is lost");
+    for (size_t i = 0; i < placement->n_shards; i++)
+        if (!choose_connections(job, &placement->shards[i]))
+            return false;
     job->servers->placement = placement->id;
     placement->is_in_use = true;
     /* The coordinator comes first, because only it refuses a placement that was replaced. */

@@ -24,6 +24,7 @@ struct placement {
         uint32_t server_id;
         struct server_view *server; /* NULL: no server of the list has that id */
         uint64_t part_id;           /* 0: the worker has not created or checked the part */
+        unsigned n_connections;     /* that carry its chunks */
         uint64_t push_ms;           /* of the last whole push */
     } shards[SERVERS_MAX];
     size_t n_shards;
@@ -31,6 +32,7 @@ struct placement {
 
     uint64_t first_mean;     /* see the message ClaimResult */
     bool is_in_use;          /* in a step: the loss of a shard server ends the worker's waits */
+    bool keeps_alive;        /* see placement_keep_alive() */
     bool is_invalid;         /* a shard server has lost its part, which the next claim reports */
     uint64_t logged_servers; /* identifies the servers that the last log line has named */
 
@@ -59,10 +61,10 @@ static inline size_t shard_of_chunk(size_t n_shards, const struct layout *layout
     return (layout->n_chunks - 1 - chunk) % n_shards; /* the last chunk has the loss */
 }
 
-/* The part of a shard server, without a chunk. io_thread: an index of server_view.data */
-struct chunk_place placement_of_shard(const struct loop_job *job, size_t shard, unsigned io_thread);
+/* The part of a shard server, without a chunk. */
+struct chunk_place placement_of_shard(const struct loop_job *job, size_t shard);
 
-/* The I/O threads take the chunks in turn. */
+/* The connections to a shard server take its chunks in turn. */
 struct chunk_place placement_of_chunk(const struct loop_job *job, const struct layout *layout,
                                       uint32_t chunk);
 
@@ -81,6 +83,10 @@ size_t placement_usable(const struct loop_job *job, uint32_t ids[static SERVERS_
  * steps_done: of the job */
 bool placement_adopt(struct loop_job *job, const struct layout *layout,
                      const Gradfold__V1__Placement *message, uint64_t steps_done);
+
+/* Keeps the connections alive that carry chunks over a long path: see link/keep_alive.h. */
+void placement_keep_alive(struct loop_job *job, const struct layout *layout);
+void placement_end_keep_alive(struct loop_job *job);
 
 /* Can the worker still use all shard servers? */
 bool placement_is_usable(const struct loop_job *job);

@@ -1,12 +1,14 @@
 #include "elastic/server_list.h"
 
 #include <inttypes.h>
+#include <string.h>
 #include <sys/param.h>
 
 #include "link/clock.h"
 #include "link/report.h"
 
 enum {
+    LONG_PATH_MS = 5,
     EXCLUSION_MS_MAX = 10 * 60 * 1000,
     LOST_MEMBER_MS = 60 * 1000 /* so long, the silence of a member's server is reported */
 };
@@ -18,11 +20,44 @@ void servers_set_target(struct loop_job *job, struct server_view *server)
     job->data = server->data[0];
 }
 
+/* For a new link. `like` may have been redirected since it was made from the user's list. */
+static void aim_link_like(struct loop_job *job, struct link *link, const struct link *like)
+{
+    pthread_mutex_lock(&job->client->lock);
+    link->address = like->address;
+    link->lossless = like->lossless;
+    memcpy(link->text, like->text, sizeof link->text);
+    pthread_mutex_unlock(&job->client->lock);
+}
+
+bool server_add_chunk_links(struct loop_job *job, struct server_view *server, unsigned n)
+{
+    while (server->n_chunk_links < n) {
+        const unsigned index = server->n_chunk_links;
+        const unsigned io_thread = job->n_io_threads > 0 ? 1 + index % job->n_io_threads : 0;
+        struct link *link;
+        gf_error error;
+        if (client_copy_link(job->client, job->given, 0, io_thread, &link, &error) != GF_OK)
+            return loop_fail_with(job, &error);
+        aim_link_like(job, link, server->data[0]);
+        server->data[1 + index] = link;
+        server->n_chunk_links++;
+    }
+    return true;
+}
+
+uint32_t server_long_path_ms(const struct loop_job *job, const struct server_view *server)
+{
+    const struct link_activity control = call_activity(job->client, server->control);
+    const bool is_long = !control.shares_memory && control.round_trip_ms >= LONG_PATH_MS;
+    return is_long ? control.round_trip_ms : 0;
+}
+
 struct link_activity server_data_activity(const struct loop_job *job,
                                           const struct server_view *server)
 {
     struct link_activity all = {.has_only_pulls = true};
-    data_link_each (link, job, server) {
+    data_link_each (link, server) {
         const struct link_activity own = call_activity(job->client, *link);
         all.oldest_request = MAX(all.oldest_request, own.oldest_request);
         all.has_only_pulls &= own.has_only_pulls;
@@ -35,7 +70,7 @@ struct link_activity server_data_activity(const struct loop_job *job,
 
 void server_disconnect_data(struct loop_job *job, struct server_view *server)
 {
-    data_link_each (link, job, server)
+    data_link_each (link, server)
         call_disconnect(job->client, *link);
 }
 
@@ -173,7 +208,7 @@ void server_fault(const struct loop_job *job, const struct server_view *server, 
         return;
     }
     call_fault(job->client, server->control, error);
-    data_link_each (link, job, server)
+    data_link_each (link, server)
         if (error->code == GF_OK)
             call_fault(job->client, *link, error);
     if (error->code != GF_OK)

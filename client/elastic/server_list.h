@@ -12,7 +12,8 @@
 enum {
     SUSPECT_MS = 1500, /* a healthy server answers sooner, also a claim that waits */
     TIMEOUT_MS_MIN = 5000,
-    TIMEOUT_MS_MAX = 60000
+    TIMEOUT_MS_MAX = 60000,
+    PATH_TIMES = 8 /* a server counts as slow only if so many exchanges in a row were slow */
 };
 
 enum server_state {
@@ -38,14 +39,18 @@ struct server_report {
 
 /* Times of exchanges with one server: see elastic/path_times.h. */
 struct path_times {
-    struct recent_times scaled;
+    uint64_t scaled_us[PATH_TIMES]; /* the newest ones, in a ring */
+    uint64_t count;
     uint64_t valid_until_ms;
 };
 
 /* One address of a server. */
 struct server_view {
     struct link *control;
-    struct link *data[1 + LINK_THREADS_MAX]; /* for checkpoints, and then one for each I/O thread */
+    /* The first link is for checkpoints, and the others are for chunks. Without others, the first
+     * one also carries the chunks. */
+    struct link *data[1 + CHUNK_LINKS_MAX];
+    unsigned n_chunk_links;
     size_t name;    /* the entry of the user's list that has given the address */
     bool is_listed; /* the last lookup of that name has returned the address */
     /* The address is a member's, from the answer of a server. `name` is then of no other server. */
@@ -119,9 +124,16 @@ struct server_list {
     for (struct server_view *server = (servers)->all; server < (servers)->all + (servers)->n; \
          server++)
 
-#define data_link_each(link, job, server)                                                         \
-    for (struct link *const *link = (server)->data; link <= (server)->data + (job)->n_io_threads; \
-         link++)
+#define data_link_each(link, server)                \
+    for (struct link *const *link = (server)->data; \
+         link <= (server)->data + (server)->n_chunk_links; link++)
+
+/* Gives the server at least n links for chunks. The I/O threads take the links in turn. */
+bool server_add_chunk_links(struct loop_job *job, struct server_view *server, unsigned n);
+
+/* The round trip to the server if the path is long, and otherwise 0. docs/design/elastic.md explains
+ * what changes on a long path. */
+uint32_t server_long_path_ms(const struct loop_job *job, const struct server_view *server);
 
 /* The activity of all data links together. It has only those fields that are about requests, and
  * `is_refused`. */

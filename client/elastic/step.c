@@ -16,7 +16,10 @@ enum {
      * have to take its assignment over. */
     WAIT_MS_MAX = 1000,
     WAIT_MS_MIN = 50,
+    WAIT_ROUND_TRIPS_MIN = 4,
     REPORTS_IN_PUSH = 4,
+    /* A pause between steps may exceed the usual one by so much before the next assignment is stale. */
+    PAUSE_MARGIN_US = 1000 * 1000,
     CACHE_MIB = 64,
     BOOKKEEPING_BYTES = 256, /* about what a server keeps for each push and each node of a step */
     LONG_STEP_MS = 10000,    /* a worker that waits so long says so */
@@ -94,7 +97,9 @@ void step_cancel(struct loop_job *job, struct step *step)
     step->claim = NULL;
     step->has_claimed_work = false;
     step->done_us = 0;
+    step->next = (struct assignment){0};
     step->stopwatch.is_undisturbed = false;
+    placement_end_keep_alive(job);
     cancel_uploads(step);
     means_cancel(&step->means);
     job->placement->is_in_use = false;
@@ -150,9 +155,29 @@ static size_t list_assignments(const struct step *step, struct assignment held[s
     return n;
 }
 
+/* A claim leaves with a push, before the micro-batch has ended. If that is the worker's first one,
+ * the time up to the push must do. */
+static uint64_t usual_microbatch_us(const struct step *step)
+{
+    if (step->microbatch_times.count == 0)
+        return step->until_push_us;
+    return recent_times_usual(&step->microbatch_times);
+}
+
+/* For how long the server may hold a claim until it has an order. After an empty answer, the server
+ * has no claim of this worker for a round trip, so a long path needs a longer wait. */
+static uint32_t claim_wait_ms(const Gradfold__V1__Claim *claim)
+{
+    if (claim->sending_ms == 0)
+        return WAIT_MS_MAX;
+    const uint32_t report_ms = MAX(claim->push_ms, claim->sending_ms) / REPORTS_IN_PUSH;
+    const uint32_t least_ms = MAX(WAIT_MS_MIN, WAIT_ROUND_TRIPS_MIN * claim->long_path_ms);
+    return MIN(MAX(report_ms, least_ms), WAIT_MS_MAX);
+}
+
 static void report_times(const struct step *step, want_kind want, Gradfold__V1__Claim *claim)
 {
-    const uint64_t microbatch_us = recent_times_usual(&step->microbatch_times);
+    const uint64_t microbatch_us = usual_microbatch_us(step);
     SET(claim, microbatch_us, microbatch_us);
     SET(claim, program_us, recent_times_usual(&step->program_times));
     SET(claim, adding_us, recent_times_usual(&step->adding_times));
@@ -169,9 +194,7 @@ static void report_times(const struct step *step, want_kind want, Gradfold__V1__
             whole_ms((step->assignment.microbatches - step->n_added) * microbatch_us));
         SET(claim, quiet_ms, whole_ms(microbatch_us));
     } else if (want != WANT(NOTHING)) {
-        const uint32_t report_ms = MAX(claim->push_ms, claim->sending_ms) / REPORTS_IN_PUSH;
-        SET(claim, wait_ms,
-            claim->sending_ms == 0 ? WAIT_MS_MAX : MIN(MAX(report_ms, WAIT_MS_MIN), WAIT_MS_MAX));
+        SET(claim, wait_ms, claim_wait_ms(claim));
         SET(claim, busy_ms, whole_ms(recent_times_usual(&step->pause_times)));
         SET(claim, quiet_ms, claim->busy_ms);
     }
@@ -214,6 +237,7 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
     gf_op_free(step->claim);
     step->claim = NULL;
     step->has_claimed_work = false;
+    step->next = (struct assignment){0};
     if (!uploads_collect(job, &step->uploads))
         return false;
     claim.job = job->name;
@@ -227,10 +251,11 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
     SET(&claim, placement, job->placement->id);
     SET(&claim, is_placement_invalid, job->placement->is_invalid);
     SET(&claim, chunks, step->layout.n_chunks);
+    SET(&claim, long_path_ms, server_long_path_ms(job, job->servers->target));
     SET(&claim, wants_one_assignment,
         may_keep_mean(step) || shared_sums_are_scarce(&step->shared, &step->sum));
-    job->servers->away_ms = whole_ms(
-        MAX(recent_times_usual(&step->microbatch_times), recent_times_usual(&step->pause_times)));
+    job->servers->away_ms =
+        whole_ms(MAX(usual_microbatch_us(step), recent_times_usual(&step->pause_times)));
     SET(&claim, presence_ms, servers_presence_ms(job->servers));
     if (digest.is_known) {
         SET(&claim, state_hash, digest.hash);
@@ -252,7 +277,10 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
     report_folder(job, &claim);
     claim.servers = servers;
     claim.n_servers = placement_usable(job, servers);
-    if (want == WANT(STEP) || want == WANT(RESUME) || want == WANT(RESULT))
+    const bool is_between_steps =
+        want == WANT(STEP) || want == WANT(RESUME) || want == WANT(RESULT);
+    const bool may_get_next_step = want == WANT(WORK) && claim.long_path_ms > 0;
+    if (is_between_steps || may_get_next_step)
         path_times_report(job, &paths, &claim);
     if (loop_submit(job, job->control, request, &step->claim, &error) != GF_OK)
         return loop_fail_with(job, &error);
@@ -272,19 +300,46 @@ static bool fits_step(const struct step *step, const Gradfold__V1__Assignment *a
            assignment->microbatches <= step->microbatches - assignment->first;
 }
 
-static bool begin_assignment(struct loop_job *job, struct step *step,
-                             const Gradfold__V1__ClaimResult *result)
+static bool read_assignment(struct loop_job *job, const struct step *step,
+                            const Gradfold__V1__Assignment *message, struct assignment *assignment)
 {
-    const Gradfold__V1__Assignment *assignment = result->assignment;
-    if (!fits_step(step, assignment) || step->assignment.microbatches > 0)
+    if (!fits_step(step, message) || step->assignment.microbatches > 0)
         return loop_fail(job, GF_CLIENT_PROTOCOL, "the server has sent an invalid assignment");
-    step->assignment = (struct assignment){assignment->first, assignment->microbatches};
+    *assignment = (struct assignment){message->first, message->microbatches};
+    return true;
+}
+
+static void begin_assignment(struct step *step, struct assignment assignment)
+{
+    step->assignment = assignment;
     step->n_added = 0;
     step->weights = (struct assignment_weights){0};
+    step->deaths = 0;
+    step->idle_steps = 0;
+}
+
+static bool follow_order_to_compute(struct loop_job *job, struct step *step,
+                                    const Gradfold__V1__ClaimResult *result)
+{
+    struct assignment assignment = {0};
+    if (!read_assignment(job, step, result->assignment, &assignment))
+        return false;
+    begin_assignment(step, assignment);
     step->deaths = result->deaths;
     step->fatal = result->fatal;
-    step->idle_steps = 0;
     return true;
+}
+
+static bool follow_order_done(struct loop_job *job, struct step *step,
+                              const Gradfold__V1__ClaimResult *result)
+{
+    step->is_done = true;
+    step->done_us = clock_now_us();
+    uploads_withdraw(&step->uploads);
+    drop_assignment(step);
+    if (result->assignment == NULL)
+        return true;
+    return read_assignment(job, step, result->assignment, &step->next);
 }
 
 static bool follow_order(struct loop_job *job, struct step *step,
@@ -292,13 +347,9 @@ static bool follow_order(struct loop_job *job, struct step *step,
 {
     switch (result->order) {
     case ORDER(COMPUTE):
-        return begin_assignment(job, step, result);
+        return follow_order_to_compute(job, step, result);
     case ORDER(DONE):
-        step->is_done = true;
-        step->done_us = clock_now_us();
-        uploads_withdraw(&step->uploads);
-        drop_assignment(step);
-        return true;
+        return follow_order_done(job, step, result);
     case ORDER(DROP):
         drop_assignment(step);
         return true;
@@ -324,7 +375,7 @@ static gf_op *claim_wait(struct loop_job *job, struct step *step)
     step->newest = report->checkpoint = checkpoint_head_of(result->checkpoint);
     step->reached_step = result->reached_step;
     step->n_workers = result->workers;
-    if (result->order == ORDER(COMPUTE))
+    if (result->assignment != NULL)
         job->placement->first_mean = result->first_mean;
     step->is_reporter = result->is_reporter;
     step->successor = result->successor;
@@ -457,12 +508,27 @@ static bool take_means(struct loop_job *job, struct step *step)
     return true;
 }
 
-static bool start_step(struct loop_job *job, struct step *step,
-                       const Gradfold__V1__Placement *placement)
+static bool open_step(struct loop_job *job, struct step *step)
 {
     step->outcome = STEP_OPEN;
     step->is_done = step->has_kept_mean = false;
-    if (!means_begin_step(job, &step->means))
+    placement_end_keep_alive(job);
+    return means_begin_step(job, &step->means);
+}
+
+static bool prepare_exchange(struct loop_job *job, struct step *step)
+{
+    if (may_keep_mean(step))
+        return true;
+    shared_sums_prepare(job, &step->shared, &step->sum, &step->uploads);
+    placement_keep_alive(job, &step->layout);
+    return means_pull(job, &step->means, step->number);
+}
+
+static bool start_step(struct loop_job *job, struct step *step,
+                       const Gradfold__V1__Placement *placement)
+{
+    if (!open_step(job, step))
         return false;
     /* Pushes to the old placement would be refused, which would look like a further failure. */
     const bool is_new_placement = placement == NULL || placement->id != job->placement->id;
@@ -473,11 +539,8 @@ static bool start_step(struct loop_job *job, struct step *step,
         step->keeps_from = step->number + 1;
     if (!placement_adopt(job, &step->layout, placement, step->steps_done))
         return false;
-    if (!may_keep_mean(step)) {
-        shared_sums_prepare(job, &step->shared, &step->sum, &step->uploads);
-        if (!means_pull(job, &step->means, step->number))
-            return false;
-    }
+    if (!prepare_exchange(job, step))
+        return false;
     /* The step has its mean. It still ends only with ORDER_DONE, which waits for its checkpoint. */
     if (step->steps_done > step->number) {
         if (!claim_until_order(job, step))
@@ -488,9 +551,37 @@ static bool start_step(struct loop_job *job, struct step *step,
     return true;
 }
 
+/* After an unusual pause, such as an evaluation, the job may be many steps ahead. The worker must then
+ * learn that before its program is within a step, where no checkpoint can be loaded. */
+static bool may_start_without_claim(const struct loop_job *job, const struct step *step)
+{
+    if (step->next.microbatches == 0 || job->wants_to_leave)
+        return false;
+    const bool has_made_update =
+        job->position.step == step->number + 1 && job->position.lineage == job->placement->id;
+    const uint64_t pause_us = clock_now_us() - step->done_us;
+    const bool is_in_time = pause_us <= recent_times_usual(&step->pause_times) + PAUSE_MARGIN_US;
+    return has_made_update && is_in_time && placement_is_usable(job);
+}
+
+static bool start_without_claim(struct loop_job *job, struct step *step)
+{
+    step->number = job->position.step;
+    if (!open_step(job, step))
+        return false;
+    job->placement->is_in_use = true;
+    begin_assignment(step, step->next);
+    step->next = (struct assignment){0};
+    return prepare_exchange(job, step);
+}
+
 bool step_ask(struct loop_job *job, struct step *step, want_kind want, struct state_digest digest,
               Gradfold__V1__Order *order)
 {
+    if (want == WANT(STEP) && may_start_without_claim(job, step)) {
+        *order = ORDER(START);
+        return start_without_claim(job, step);
+    }
     step->number = job->position.step;
     if (!claim_submit_with(job, step, want, digest))
         return false;

@@ -7,6 +7,10 @@
  *    also pushes the markers of elastic/placement.h.
  * 4. ORDER_DONE: it waits for the rest of the means.
  *
+ * On a long path, ORDER_DONE usually brings the worker's assignment of the next step. The worker then
+ * begins that step at 3, without asking, which saves two round trips. It may always ask instead: its
+ * next claim returns the assignment.
+ *
  * A job's only worker *keeps* the mean instead: if it has the whole step, it pulls nothing, rounds its
  * own sum, and tells the servers only that. They then lack the mean, so a worker that joins needs a
  * checkpoint. From the answer that tells of a second worker on, sums are pushed again.
@@ -60,6 +64,8 @@ struct step {
     uint32_t deaths; /* workers that were lost in micro-batch `fatal` */
     uint32_t fatal;
 
+    struct assignment next; /* of step `number` + 1, from ORDER_DONE; empty: there is none */
+
     /* Claims. */
     uint32_t save_ms;      /* for the next claim: the duration of a save; 0: there was none */
     bool is_leaving;       /* the worker ends here because of gf_loop_leave() */
@@ -76,6 +82,8 @@ struct step {
     uint32_t successor;            /* of the last answer, if that was ORDER_MOVE */
     uint64_t outrun_ms; /* the time of the job's steps if the worker cannot catch up; else 0 */
     struct recent_times microbatch_times;
+    /* The time of the current micro-batch up to its push; 0: it is not pushed, or was skipped. */
+    uint64_t until_push_us;
     /* For advice: see the message Claim. */
     struct recent_times program_times;
     struct recent_times adding_times;
@@ -91,7 +99,8 @@ struct step {
 bool step_init(struct loop_job *job, struct step *step, const gf_loop_args *args);
 void step_free(struct step *step);
 
-/* Sends one claim for the worker's position, and sets the order. After ORDER_START, the step has
+/* Sends one claim for the worker's position, unless the worker can begin the step with the assignment
+ * from ORDER_DONE. Sets the order. After ORDER_START, the step has
  * begun. If the job has its mean already, the step also has its outcome.
  * want: WANT_STATE, WANT_STEP, WANT_RESUME or WANT_RESULT */
 bool step_ask(struct loop_job *job, struct step *step, Gradfold__V1__Want want,

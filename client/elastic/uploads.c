@@ -196,7 +196,7 @@ static bool await_kept_step(struct loop_job *job, size_t shard, gf_op *op)
 static bool submit_kept_step(struct loop_job *job, size_t shard, uint64_t step,
                              struct assignment_weights weights, const gf_tensor *loss, gf_op **op)
 {
-    const struct chunk_place place = placement_of_shard(job, shard, 0);
+    const struct chunk_place place = placement_of_shard(job, shard);
     weights.with_loss = loss != NULL; /* the tensor is the mean already */
     Gradfold__V1__PartialSum partial =
         partial_sum_of((struct assignment){0, job->spec.microbatches}, weights, place);

@@ -42,17 +42,23 @@ static void call_free(struct request *request)
                                           .accept = call_accept,                           \
                                           .free = call_free}
 
-static const struct request_kind call_kinds[] = {CALL(CREATE_JOB, "create job"),
-                                                 CALL(DESCRIBE_JOB, "describe job"),
-                                                 CALL(DELETE_JOB, "delete job"),
-                                                 CALL(LIST_JOBS, "list jobs"),
-                                                 CALL(CLOSE_ROUND, "close round"),
-                                                 CALL(PUT, "put"),
-                                                 CALL(READ, "read"),
-                                                 CALL(CLAIM, "claim"),
-                                                 CALL(SAVE, "save"),
-                                                 CALL(LOAD, "load"),
-                                                 CALL(HEALTH_CHECK, "health check")};
+static const struct request_kind call_kinds[] = {
+    CALL(CREATE_JOB, "create job"),
+    CALL(DESCRIBE_JOB, "describe job"),
+    CALL(DELETE_JOB, "delete job"),
+    CALL(LIST_JOBS, "list jobs"),
+    CALL(CLOSE_ROUND, "close round"),
+    CALL(PUT, "put"),
+    CALL(READ, "read"),
+    CALL(CLAIM, "claim"),
+    CALL(SAVE, "save"),
+    CALL(LOAD, "load"),
+    [GRADFOLD__V1__REQUEST__OP_HEALTH_CHECK] = {.what = "health check",
+                                                .result =
+                                                    GRADFOLD__V1__RESPONSE__RESULT_HEALTH_CHECK,
+                                                .measures_round_trip = true,
+                                                .accept = call_accept,
+                                                .free = call_free}};
 
 static gf_code refuse_for_memory(gf_error *error)
 {
@@ -118,10 +124,19 @@ void call_disconnect(gf_client *client, struct link *link)
     pthread_mutex_unlock(&client->lock);
 }
 
+void call_keep_alive(gf_client *client, struct link *link, bool keeps_alive)
+{
+    pthread_mutex_lock(&client->lock);
+    link->keeps_alive = keeps_alive;
+    pthread_mutex_unlock(&client->lock);
+}
+
 static void note_requests(struct link_activity *activity, const struct list *requests)
 {
     list_each (entry, requests) {
         const struct request *request = list_entry(entry, struct request, entry);
+        if (request == request->link->keep_alive)
+            continue;
         if (activity->oldest_request == 0 || request->order < activity->oldest_request)
             activity->oldest_request = request->order;
         activity->has_only_pulls &= request->kind->answer_has_body;
@@ -142,6 +157,7 @@ struct link_activity call_activity(gf_client *client, const struct link *link)
     activity.shares_memory = link->shared;
     activity.is_on_this_host = link->is_on_this_host;
     activity.is_refused = link->is_refused;
+    activity.round_trip_ms = link->round_trip_ms;
     note_requests(&activity, &link->queue);
     note_requests(&activity, &link->awaiting);
     if (!activity.has_only_pulls && link->state == LINK_READY)

@@ -32,6 +32,9 @@ void call_send_now(gf_client *client);
  * again when it has a request. */
 void call_disconnect(gf_client *client, struct link *link);
 
+/* Switches link/keep_alive.h on or off. It begins after the link's next request. */
+void call_keep_alive(gf_client *client, struct link *link, bool keeps_alive);
+
 /* A snapshot of a link, from which a caller can tell whether its requests advance. */
 struct link_activity {
     uint32_t process_id;     /* differs for each server and each restart; 0: none has answered */
@@ -40,6 +43,7 @@ struct link_activity {
     bool shares_memory;      /* with that server */
     bool is_on_this_host;    /* the address is one of this host, which may be a tunnel */
     bool is_refused;         /* no program listens at the address */
+    uint32_t round_trip_ms;  /* the shortest one of the last connection */
     uint64_t oldest_request; /* identifies the oldest request without an answer; 0: none */
     bool has_only_pulls;     /* all those requests are pulls, which may wait for other workers */
     uint64_t progress;       /* changes when bytes move; 0 while the server makes requests wait */

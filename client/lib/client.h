@@ -15,8 +15,10 @@
 #include "link/link.h"
 
 enum {
-    /* The elastic loop has two links to each server, and one for each I/O thread. */
-    LINKS_MAX = (2 + LINK_THREADS_MAX) * SERVERS_MAX,
+    /* To each server, the elastic loop has a link for claims, one for checkpoints, and links for
+     * chunks. Each I/O thread needs one of the latter. */
+    CHUNK_LINKS_MAX = LINK_THREADS_MAX,
+    LINKS_MAX = (2 + CHUNK_LINKS_MAX) * SERVERS_MAX,
     SHARED_BYTES_MIN = 128 << 10 /* a socket is faster for smaller tensors in ordinary memory */
 };
 

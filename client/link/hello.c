@@ -70,6 +70,7 @@ static gf_code hello_accept(struct link *link, struct request *request,
 static const struct request_kind hello_kind = {
     .what = "hello",
     .result = GRADFOLD__V1__RESPONSE__RESULT_HELLO,
+    .measures_round_trip = true,
     .accept = hello_accept,
 };
 

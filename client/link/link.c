@@ -5,10 +5,12 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h>
 #include <sys/random.h>
 #include <unistd.h>
 
 #include "link/clock.h"
+#include "link/keep_alive.h"
 #include "link/receive.h"
 #include "link/report.h"
 #include "link/request_queue.h"
@@ -366,6 +368,7 @@ void link_tick(struct link *link, uint64_t now_ms)
     }
     if (link->hold_ms <= now_ms)
         link->hold_ms = 0;
+    keep_alive_tick(link, now_ms);
     if (link->waiting_since_ms == 0 && link_expects(link))
         link->waiting_since_ms = now_ms;
     if (link->state == LINK_NONE && link_busy(link))
@@ -397,7 +400,7 @@ uint64_t link_due_ms(const struct link *link)
         due_ms = link->hold_ms;
     if (deadline != NULL && deadline->key < due_ms)
         due_ms = deadline->key;
-    return due_ms;
+    return MIN(due_ms, keep_alive_due_ms(link));
 }
 
 struct pollfd link_interest(const struct link *link)

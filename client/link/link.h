@@ -126,6 +126,11 @@ struct link {
         uint64_t until_ms; /* after this time, the reason is out of date */
     } stall_reason;
 
+    uint32_t round_trip_ms;     /* the shortest one of this connection */
+    uint64_t sent_ms;           /* when the connection last sent bytes */
+    bool keeps_alive;           /* see link/keep_alive.h */
+    struct request *keep_alive; /* the KeepAlive request that has not ended; NULL: none */
+
     /* Pending events for link_tick(). */
     struct list noted; /* requests that are DONE or to be sent AGAIN */
     enum link_fate fate;

@@ -74,9 +74,11 @@ static void reply_ends(struct link *link, struct request *request, const gf_erro
     }
 }
 
-/* The server has answered more than the greeting. */
-static void reply_proves(struct link *link)
+/* The server has answered more than the greeting. request: NULL if it has ended already */
+static void reply_proves(struct link *link, const struct request *request)
 {
+    if (request != NULL && request == link->keep_alive) /* even a sick server answers that */
+        return;
     link->progress++;
     if (link->proven)
         return;
@@ -125,7 +127,7 @@ static void reply_refuses(struct link *link, struct request *request, gf_error *
         reply_break(link, request, reason);
         return;
     }
-    reply_proves(link);
+    reply_proves(link, request);
     reply_name_server(link, reason);
     reply_name_stall_reason(link, reason);
     if (kind->again != NULL && request->state == REQUEST_AWAITING &&
@@ -153,7 +155,7 @@ static void reply_accepts(struct link *link, struct request *request,
         return;
     }
     if (request != link->greeting)
-        reply_proves(link);
+        reply_proves(link, request);
     if (request->state == REQUEST_AGAIN)
         return;
     if (code == GF_OK && link->body.left > 0)
@@ -249,6 +251,17 @@ static void clean_names(const Gradfold__V1__Response *response)
     }
 }
 
+/* Queues and busy processors only lengthen a round trip, so the shortest one is that of the path.
+ * The greeting starts anew, because a new connection may take a different path. */
+static void note_round_trip(struct link *link, const struct request *request)
+{
+    if (!request->kind->measures_round_trip || request->state != REQUEST_AWAITING)
+        return;
+    const uint64_t ms = clock_now_ms() - request->sent_ms;
+    if (request == link->greeting || ms < link->round_trip_ms)
+        link->round_trip_ms = (uint32_t)ms;
+}
+
 static void reply_dispatch(struct link *link, const Gradfold__V1__Response *response)
 {
     gf_error status;
@@ -261,6 +274,8 @@ static void reply_dispatch(struct link *link, const Gradfold__V1__Response *resp
         request = request_find(link, response->id);
     else if (request->id != response->id)
         request = NULL;
+    if (request != NULL)
+        note_round_trip(link, request);
     if (!reply_status(response, &status))
         reply_break(link, request, &status);
     else if (status.code == GF_UNAUTHENTICATED &&

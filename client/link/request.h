@@ -53,6 +53,9 @@ struct request_kind {
     /* The request ends with its connection, and is never sent on another one. */
     bool of_connection;
 
+    /* The server answers without waiting for anything, so the time of the answer is a round trip. */
+    bool measures_round_trip;
+
     /* Prepares the data before each attempt. NULL: the data never change. */
     gf_code (*prepare)(struct link *link, struct request *request, gf_error *error);
 
@@ -97,6 +100,7 @@ struct request {
     uint64_t body_bytes;
     struct iov_cursor sent;
     uint64_t sent_bytes;
+    uint64_t sent_ms;  /* when the last byte was sent */
     unsigned sendings; /* how often the request was sent so that the server may have handled it */
     /* After a lost connection: bytes at the beginning of the body that the next attempt leaves out.
      * Push: the server may have them. Pull: they are in the caller's memory. */

@@ -133,6 +133,7 @@ static uint64_t send_count(struct link *link, struct request *request, uint64_t 
     trace_request(request, "sent%s, %" PRIu64 " bytes", request->sendings > 0 ? " again" : "",
                   request->sent_bytes);
     request->state = REQUEST_AWAITING;
+    request->sent_ms = link->sent_ms;
     request->sendings++;
     if (request == link->greeting)
         return n - own;
@@ -161,14 +162,17 @@ void link_send_end(struct link *link, const struct link_io *io)
         return;
     }
     uint64_t n = (uint64_t)io->outcome;
-    link->progress += n > 0 && link->state == LINK_READY;
+    const bool is_only_keep_alive =
+        link->keep_alive != NULL && link->queue.prev == &link->keep_alive->entry;
+    link->progress += n > 0 && link->state == LINK_READY && !is_only_keep_alive;
+    link->sent_ms = clock_now_ms();
     link->send_blocked = n < io->bytes || link->stream.unsent > 0;
     if (link->waiting_since_ms == 0 && link->server.heartbeat_ms != 0)
-        link->waiting_since_ms = clock_now_ms();
+        link->waiting_since_ms = link->sent_ms;
     if (link->state == LINK_GREETING && n > 0) {
         /* The timeout begins with the first byte, because the handle may have been idle. */
         if (link->greeting->sent_bytes == 0)
-            link->timer_ms = clock_now_ms() + link->greeting_ms;
+            link->timer_ms = link->sent_ms + link->greeting_ms;
         n = send_count(link, link->greeting, n);
     }
     list_each (entry, &link->queue) {

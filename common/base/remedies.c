@@ -83,11 +83,15 @@ static double step_with_local_steps_s(const struct step_costs *costs, uint32_t *
     return shared_step_s(costs) - once_s + once_s * present / *local_steps;
 }
 
+/* The usual time of a micro-batch misses rare long ones, such as those that open a new file. One
+ * machine cannot compute a step in less time than a worker has needed for a part of it. */
 static double step_alone_s(const struct step_costs *costs)
 {
     if (costs->workers == 1)
         return costs->step_s;
-    return costs->microbatches * costs->microbatch_s + costs->update_s;
+    const double usual_s = costs->microbatches * costs->microbatch_s;
+    const double measured_s = costs->computing_s - costs->microbatches * costs->adding_s;
+    return larger_of(usual_s, measured_s) + costs->update_s;
 }
 
 /* Returns the seconds that the remedy saves, or 0 if it is not worth a sentence. */

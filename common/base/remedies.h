@@ -13,6 +13,7 @@ struct step_costs {
     double step_s;       /* a whole step, as measured */
     double microbatch_s; /* the program's time for one micro-batch, without its push */
     double adding_s;     /* the time for which a push holds up the program, without sending */
+    double computing_s;  /* what a worker spends on its micro-batches in a step, as measured */
     double exchange_s;   /* sending a sum and receiving the mean */
     double update_s;     /* the program's time outside of the micro-batches */
     uint64_t gradient_bytes;

@@ -9,7 +9,8 @@
 
 #define EFFICIENCY_MIN \
     0.25 /* more workers help if they save this part of what perfect scaling saves */
-#define NO_HELP "Another worker would help little: "
+#define UNEXPLAINED_MAX 0.33 /* of a step */
+#define NO_HELP         "Another worker would help little: "
 
 enum {
     BISECTIONS = 24
@@ -32,18 +33,24 @@ static bool is_in_team(const struct team *team, const struct worker *worker)
     return worker_has_position(worker) && worker_is_responsive(worker, team->now_ms);
 }
 
+/* The time for which one micro-batch occupies a worker. */
+static double occupied_s(const struct worker *worker)
+{
+    return fmax(worker->times.microbatch_s, worker->times.program_s + worker->times.adding_s);
+}
+
 /* The shortest time in which the team and `extra` copies of its fastest worker compute a step. */
 static double makespan_s(const struct team *team, unsigned extra)
 {
     const struct elastic_job *elastic = team->elastic;
-    const double fastest_s = team->fastest->times.microbatch_s;
+    const double fastest_s = occupied_s(team->fastest);
     double low_s = 0, high_s = fastest_s * elastic->spec.microbatches;
     for (int turn = 0; turn < BISECTIONS; turn++) {
         const double seconds = (low_s + high_s) / 2;
         double done = extra * floor(seconds / fastest_s);
         for (size_t i = 0; i < elastic->n_workers; i++)
             if (is_in_team(team, worker_at(elastic, i)))
-                done += floor(seconds / fmax(worker_at(elastic, i)->times.microbatch_s, fastest_s));
+                done += floor(seconds / fmax(occupied_s(worker_at(elastic, i)), fastest_s));
         if (done >= elastic->spec.microbatches)
             high_s = seconds;
         else
@@ -64,7 +71,8 @@ static enum step_phase find_limit(const struct team *team, struct outlook *outlo
     }
     /* Waiting for a worker that computes, sends or saves belongs to that phase. */
     const double computing_s = fmin(planned_s, seconds[TIME_COMPUTING] + fmax(rest_s, 0));
-    seconds[TIME_WAITING] = rest_s + seconds[TIME_COMPUTING] - computing_s;
+    seconds[TIME_WAITING] =
+        fmin(seconds[TIME_WAITING], rest_s + seconds[TIME_COMPUTING] - computing_s);
     seconds[TIME_COMPUTING] = computing_s;
     enum step_phase limit = TIME_COMPUTING;
     for (enum step_phase phase = 0; phase < STEP_PHASES; phase++)
@@ -133,6 +141,7 @@ static void add_remedies(const struct team *team, struct outlook *outlook)
     const struct step_costs costs = {.step_s = outlook->times.total_s,
                                      .microbatch_s = team->fastest->times.program_s,
                                      .adding_s = team->fastest->times.adding_s,
+                                     .computing_s = team->fastest->times.phase_s[TIME_COMPUTING],
                                      .exchange_s = longest_exchange_s(team),
                                      .update_s = outlook->times.phase_s[TIME_UPDATE],
                                      .gradient_bytes = fastest->mean_bytes,
@@ -146,6 +155,14 @@ static void add_remedies(const struct team *team, struct outlook *outlook)
     char remedies[REMEDIES_TEXT_MAX];
     remedies_describe(&costs, remedies);
     snprintf(outlook->advice + length, sizeof outlook->advice - length, "%s", remedies);
+}
+
+/* All advice is derived from the usual times of micro-batches. If the workers compute much longer
+ * than those times predict, the advice would contradict the measured phases. */
+static bool explains_computing(const struct team *team, const struct outlook *outlook)
+{
+    const double unexplained_s = outlook->times.phase_s[TIME_COMPUTING] - makespan_s(team, 0);
+    return unexplained_s <= UNEXPLAINED_MAX * outlook->times.total_s;
 }
 
 struct outlook outlook_of(const struct elastic_job *elastic, uint64_t now_ms)
@@ -180,6 +197,8 @@ struct outlook outlook_of(const struct elastic_job *elastic, uint64_t now_ms)
     const double steps = (double)elastic->planned_steps - (double)elastic_job_steps_done(elastic);
     const double ms = ceil(steps * mean->total_s * 1000);
     outlook.remaining_ms = ms > 0 && ms < 0x1p53 ? (uint64_t)ms : 0;
+    if (!explains_computing(&team, &outlook))
+        return outlook;
     advise(&team, &outlook);
     add_remedies(&team, &outlook);
     return outlook;

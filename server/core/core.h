@@ -233,6 +233,7 @@ struct worker {
     unsigned loads;   /* checkpoints that the worker has loaded without catching up */
     uint32_t save_ms; /* duration of this worker's last save; 0: unknown */
     uint64_t placement;
+    uint32_t chunks;
     uint32_t servers[LIMIT_SERVERS];
     size_t n_servers;
     struct server_path paths[LIMIT_SERVERS]; /* from the last claim that had some */

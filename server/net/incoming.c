@@ -29,6 +29,7 @@ static bool is_for_core(const Gradfold__V1__Request *message)
 {
     switch (message->op_case) {
     case GRADFOLD__V1__REQUEST__OP_HELLO:
+    case GRADFOLD__V1__REQUEST__OP_KEEP_ALIVE:
     case GRADFOLD__V1__REQUEST__OP_ADD_BUFFER:
     case GRADFOLD__V1__REQUEST__OP_DROP_BUFFER:
     case GRADFOLD__V1__REQUEST__OP_END_VIEW:
@@ -126,6 +127,14 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
     return CODE_OK;
 }
 
+static enum code answer_keep_alive(struct connection *c, uint64_t id)
+{
+    struct encoded parts;
+    encode_done(&parts, id, GRADFOLD__V1__REQUEST__OP_KEEP_ALIVE);
+    connection_answer(c, &parts.response, NO_DESCRIPTOR);
+    return CODE_OK;
+}
+
 static enum code submit_request(struct connection *c, struct decoded *request, struct error *error)
 {
     enum code code = authorize_request(c, &request->event, error);
@@ -151,6 +160,8 @@ static enum code act(struct connection *c, struct incoming *r, struct error *err
                          (unsigned long long)c->body_left);
     if (message->op_case == GRADFOLD__V1__REQUEST__OP_HELLO)
         return answer_hello(c, r->id, message->hello, error);
+    if (message->op_case == GRADFOLD__V1__REQUEST__OP_KEEP_ALIVE)
+        return answer_keep_alive(c, r->id);
     if (!is_for_core(message))
         return sharing_request(c, message, error);
     if (r->code != CODE_OK) {

@@ -357,7 +357,7 @@ static bool encode_claim(struct arena *arena, const struct reply *reply,
         SET(to, deaths, answer->deaths);
         SET(to, fatal, answer->fatal);
     }
-    if (answer->order == ORDER_COMPUTE) {
+    if (answer->assignment.microbatches > 0) {
         if (!(to->assignment = arena_alloc(arena, sizeof *to->assignment)))
             return false;
         gradfold__v1__assignment__init(to->assignment);
@@ -555,6 +555,8 @@ void encode_done(struct encoded *to, uint64_t request_id, Gradfold__V1__Request_
     encode_status(to, request_id, CODE_OK, "");
     if (request == GRADFOLD__V1__REQUEST__OP_HELLO)
         RESULT(to, hello, HELLO, gradfold__v1__hello_result__init);
+    else if (request == GRADFOLD__V1__REQUEST__OP_KEEP_ALIVE)
+        RESULT(to, keep_alive, KEEP_ALIVE, gradfold__v1__keep_alive_result__init);
     else if (request == GRADFOLD__V1__REQUEST__OP_ADD_BUFFER)
         RESULT(to, add_buffer, ADD_BUFFER, gradfold__v1__add_buffer_result__init);
     else if (request == GRADFOLD__V1__REQUEST__OP_DROP_BUFFER)

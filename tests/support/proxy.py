@@ -6,7 +6,9 @@ stall_after(): it holds back the bytes of a client's connection after so many, u
 forget(): connections that exist now go on to accept bytes, and deliver none
 forgets:  it calls forget() once, after so many bytes
 target:   where new connections go; it can change
-is_deaf:  while True, it delivers no bytes of the server"""
+is_deaf:  while True, it delivers no bytes of the server
+delay_seconds: each read waits so long before it is delivered, as on a long path
+recordings: if a list, it gets a bytearray for each connection, with what the client has sent"""
 
 import collections
 import math
@@ -23,13 +25,16 @@ class _Stall:
 
 
 class Proxy:
-    def __init__(self, target, cut=math.inf, forgets=math.inf, bytes_a_second=math.inf):
+    def __init__(
+        self, target, cut=math.inf, forgets=math.inf, bytes_a_second=math.inf, delay_seconds=0
+    ):
         self.target, self._cut, self._forgets = target, cut, forgets
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = "{}:{}".format(*self._listener.getsockname())
         self.bytes = self.connections = 0
         self.is_deaf = False
         self._bytes_a_second = bytes_a_second  # of each connection and direction
+        self._delay_seconds, self.recordings = delay_seconds, None
         self._cut_at = math.inf
         self._stall = None
         self._living, self._forgotten = set(), set()
@@ -94,7 +99,7 @@ class Proxy:
                 pass
 
     def _deliver(self, pair, source, to, data):
-        time.sleep(len(data) / self._bytes_a_second)
+        time.sleep(self._delay_seconds + len(data) / self._bytes_a_second)
         stall = self._stall
         if stall and source is pair[0]:
             left = stall.left[source]
@@ -107,10 +112,14 @@ class Proxy:
         to.sendall(data)
 
     def _copy(self, pair, source, to):
-        sent = 0
+        sent, recording = 0, None
+        if self.recordings is not None and source is pair[0]:
+            self.recordings.append(recording := bytearray())
         with source:
             try:
                 while data := source.recv(1 << 16):
+                    if recording is not None:
+                        recording += data
                     if self.bytes >= self._forgets:
                         self._forgets = math.inf
                         self.forget()

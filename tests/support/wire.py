@@ -71,6 +71,7 @@ OPS = {
     "add_buffer": "AddBuffer",
     "drop_buffer": "DropBuffer",
     "end_view": "EndView",
+    "keep_alive": "KeepAlive",
 }
 
 DEADLINE = 20.0 * SCALE

@@ -112,13 +112,19 @@ static enum lag lag_of_workers(const struct elastic_job *elastic, uint64_t now_m
     return lag;
 }
 
+bool worker_may_begin_step(const struct worker *worker)
+{
+    return worker->want == WANT_STEP ||
+           (worker->want == WANT_WORK && worker->status.long_path_ms > 0);
+}
+
 void placement_note_position(const struct worker *worker, uint64_t now_ms)
 {
     struct coordination *placement = &worker->elastic->placement;
     if (!worker_has_position(worker) || !placement_continues(worker->elastic, worker->position))
         return;
     placement->reached_step = most(placement->reached_step, worker->position.step);
-    if (worker->want == WANT_STEP && lag_of_workers(worker->elastic, now_ms) == LAG_NONE)
+    if (worker_may_begin_step(worker) && lag_of_workers(worker->elastic, now_ms) == LAG_NONE)
         placement->united_step = worker->position.step;
 }
 
@@ -228,6 +234,28 @@ static size_t count_shard_servers(const struct server_choice *choice, uint32_t c
     return least(choice->n_servers, left_of(chunks, 1));
 }
 
+static bool keeps_all_servers(const struct coordination *placement,
+                              const struct server_choice *choice)
+{
+    for (size_t i = 0; i < placement->n_servers; i++)
+        if (!server_is_listed(choice->servers, choice->n_servers, placement->servers[i]))
+            return false;
+    return true;
+}
+
+bool placement_is_settled(const struct core *core, const struct worker *asker)
+{
+    const struct coordination *placement = &asker->elastic->placement;
+    struct server_choice choice;
+    if (placement->successor != 0)
+        return false;
+    if (asker->n_servers == 0) /* the worker has no choice, as in should_change_servers() */
+        return placement->n_servers == 0;
+    servers_choose(core, asker, asker->chunks, &choice);
+    return choice.has_coordinator && keeps_all_servers(placement, &choice) &&
+           count_shard_servers(&choice, asker->chunks) <= placement->n_servers;
+}
+
 /* A new placement begins empty. That costs nothing only when all workers are at the open step,
  * because then none needs an old mean. Sets *choice if it returns true. */
 static bool should_change_servers(const struct core *core, const struct worker *asker,
@@ -247,9 +275,8 @@ static bool should_change_servers(const struct core *core, const struct worker *
     servers_choose(core, asker, chunks, choice);
     if (!choice->has_coordinator) /* the next step begins with a handover */
         return false;
-    for (size_t i = 0; i < placement->n_servers; i++)
-        if (!server_is_listed(choice->servers, choice->n_servers, placement->servers[i]))
-            return true;
+    if (!keeps_all_servers(placement, choice))
+        return true;
     if (lag == LAG_OF_BYSTANDER && done < placement->united_step + LAG_STEPS)
         return false;
     return count_shard_servers(choice, chunks) > placement->n_servers &&
@@ -319,7 +346,7 @@ bool placement_sends_away(const struct worker *worker, uint64_t now_ms)
 
 /* All workers must move before the same step. Otherwise two groups would compute it, and one of them
  * would need a checkpoint. So a handover begins only before a step that nobody has started. */
-void placement_plan_handover(const struct core *core, const struct worker *asker, uint32_t chunks)
+void placement_plan_handover(const struct core *core, const struct worker *asker)
 {
     struct elastic_job *elastic = asker->elastic;
     struct coordination *placement = &elastic->placement;
@@ -331,7 +358,7 @@ void placement_plan_handover(const struct core *core, const struct worker *asker
         return;
     if (placement->started_steps > asker->position.step)
         return;
-    servers_choose(core, asker, chunks, &choice);
+    servers_choose(core, asker, asker->chunks, &choice);
     if (choice.has_coordinator)
         return;
     placement->successor = choice.servers[0];

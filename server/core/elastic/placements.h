@@ -39,7 +39,13 @@ bool placement_plan(const struct core *core, const struct worker *asker,
                     const struct claim_offer *claim, struct coordination *next);
 
 /* Decides after a claim whether the workers should move to a successor. */
-void placement_plan_handover(const struct core *core, const struct worker *asker, uint32_t chunks);
+void placement_plan_handover(const struct core *core, const struct worker *asker);
+
+/* Would the worker's claim for the next step leave the servers as they are? */
+bool placement_is_settled(const struct core *core, const struct worker *asker);
+
+/* Can the answer to the worker's last claim begin a step? */
+bool worker_may_begin_step(const struct worker *worker);
 
 /* Are the workers being sent to a successor? */
 bool placement_is_handed_over(const struct elastic_job *elastic, uint64_t now_ms);

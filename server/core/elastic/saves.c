@@ -302,7 +302,7 @@ void saves_note_attempt(struct core *core, struct worker *saver)
 static bool is_stranded(const struct worker *worker)
 {
     return !placement_offers_checkpoint(worker->elastic, worker) &&
-           !(worker_has_position(worker) && placement_continues(worker->elastic, worker->position));
+           !(worker_has_position(worker) && placement_continues_worker(worker));
 }
 
 void saves_restart_timer(struct elastic_job *elastic, uint64_t now_ms)
@@ -383,6 +383,13 @@ static bool worker_wants_checkpoint(const struct worker *worker, uint64_t now_ms
     return age_ms >= most(least(usual_ms, doubled_ms), INTERVAL_MS_MIN);
 }
 
+/* A worker that has its assignment from ORDER_DONE begins the step without a further claim. */
+static bool has_begun_step(const struct worker *worker, uint64_t step)
+{
+    const bool has_assignment = worker->status.step == step && worker->status.is_computing;
+    return has_assignment || (worker->is_in_step && worker->position.step == step);
+}
+
 /* For the open step. Once a worker has begun the step, it is too late for a vote. */
 static bool is_checkpoint_due(const struct core *core, const struct elastic_job *elastic)
 {
@@ -401,11 +408,20 @@ static bool is_checkpoint_due(const struct core *core, const struct elastic_job 
         const struct worker *worker = worker_at(elastic, i);
         if (!worker_is_responsive(worker, core->now_ms))
             continue;
-        if (worker->is_in_step && worker->position.step == step && !is_stranded(worker))
+        if (has_begun_step(worker, step) && !is_stranded(worker))
             return false;
         is_due |= worker_wants_checkpoint(worker, core->now_ms);
     }
     return is_due;
+}
+
+bool saves_need_claim(const struct core *core, const struct elastic_job *elastic)
+{
+    /* A worker that has missed the vote for this step's checkpoint must compare its state. */
+    const bool is_saved = elastic->checkpoints.current.step >= elastic_job_steps_done(elastic);
+    if (elastic->save.stage != SAVE_NONE || elastic->has_finish || is_saved)
+        return true;
+    return is_checkpoint_due(core, elastic);
 }
 
 static bool has_file_writer(const struct core *core, const struct folder_report *files)

@@ -51,6 +51,9 @@ void saves_note_attempt(struct core *core, struct worker *saver);
 /* The saver has listed checkpoints.pending. */
 void saves_note_list(struct elastic_job *elastic);
 
+/* Could a worker get an order about its state before the open step? */
+bool saves_need_claim(const struct core *core, const struct elastic_job *elastic);
+
 void saves_restart_timer(struct elastic_job *elastic, uint64_t now_ms);
 
 /* For a change of servers without a fault: the means since the last checkpoint are dropped, so the

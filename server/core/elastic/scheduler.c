@@ -12,6 +12,7 @@ enum {
     UNKNOWN_US = 1000 * 1000, /* the guess for a time that no worker has measured */
     DOUBLINGS_MAX = 6,        /* limit of the exponential backoff of an assignment's timeout */
     SMALL_ASSIGNMENTS = 8,    /* a worker gets at most about so many assignments of a step */
+    SIMILAR_LINKS = 4,        /* the times of pushes on equal links differ by up to this factor */
     LARGE_BYTES = 1 << 20,    /* pushing such a gradient costs milliseconds of CPU time */
     PUSHES_IN_ASSIGNMENT = 8  /* the least compute time of a shortened assignment, in push times */
 };
@@ -118,18 +119,40 @@ struct forecast {
     uint64_t push_us;
 };
 
+/* When the worker's next claim is due. */
+static uint64_t claim_due_ms(const struct worker_status *worker)
+{
+    return worker->heard_ms + worker->quiet_ms + worker->long_path_ms;
+}
+
+/* Has this worker not yet learned that the step before has ended? */
+static bool is_in_step_before(const struct scheduler *d, const struct worker_status *worker)
+{
+    return worker->step + 1 == d->step;
+}
+
+/* Has this worker asked for work in the step, and got none so far? */
+static bool waits_for_work(const struct scheduler *d, const struct worker_status *worker)
+{
+    return worker->is_waiting && !is_in_step_before(d, worker);
+}
+
 /* A worker that is overdue by some time is expected to need that time again. So a short delay
  * changes little, and the schedule soon ignores a frozen worker. */
 static struct forecast forecast_of(const struct scheduler *d, const struct worker_status *worker,
                                    const struct worker_status *asker)
 {
-    const uint64_t late_us = worker == asker ? 0 : us_since(d, worker->heard_ms + worker->quiet_ms);
-    /* Workers on one network link get very unequal bandwidth, which changes from step to step. */
-    const bool has_similar_link = worker->push_ms / 2 <= asker->push_ms &&
-                                  (asker->push_ms / 2 <= worker->push_ms || worker->push_ms == 0);
+    const uint64_t late_us = worker == asker ? 0 : us_since(d, claim_due_ms(worker));
+    const bool is_behind = is_in_step_before(d, worker);
+    /* The time of a push includes the traffic of the other workers, which changes in each step. */
+    const bool has_similar_link =
+        worker->push_ms / SIMILAR_LINKS <= asker->push_ms &&
+        (asker->push_ms / SIMILAR_LINKS <= worker->push_ms || worker->push_ms == 0);
     struct forecast forecast = {
-        .start = worker == asker ? 0 : us_until(d, worker->ready_ms) + late_us,
-        .link_free = us_until(d, worker->link_free_ms),
+        .start = us_until(d, worker->ready_ms) + late_us +
+                 (is_behind ? UINT64_C(1000) * worker->pause_ms : 0),
+        /* The step before has its mean, so its pushes have ended sooner than the worker expected. */
+        .link_free = is_behind ? 0 : us_until(d, worker->link_free_ms),
         .microbatch_us =
             first_known(worker->microbatch_us, first_known(asker->microbatch_us, UNKNOWN_US)),
         .push_us = UINT64_C(1000) *
@@ -155,7 +178,7 @@ static uint64_t forecast_count(const struct forecast *f, uint64_t end)
 static bool is_expected(const struct scheduler *d, const struct worker_status *worker,
                         const struct worker_status *asker)
 {
-    const bool ends_step_before = worker->step + 1 == d->step && !worker->is_computing;
+    const bool ends_step_before = is_in_step_before(d, worker) && !worker->is_computing;
     const bool is_near = worker->step == d->step || ends_step_before;
     return worker != asker && !worker->is_idle && is_near;
 }
@@ -171,7 +194,7 @@ static bool has_better_computer(const struct scheduler *d, const struct worker_s
     for (size_t w = 0; w < d->n_workers; w++) {
         const struct worker_status *other = d->workers[w];
         const struct forecast f = forecast_of(d, other, asker);
-        if (is_expected(d, other, asker) && !other->is_waiting &&
+        if (is_expected(d, other, asker) && !waits_for_work(d, other) &&
             with_margin(forecast_end(&f, microbatches)) < forecast_end(&own, microbatches))
             return true;
     }
@@ -191,7 +214,7 @@ static uint32_t fair_count(const struct scheduler *d, const struct worker_status
         uint64_t sooner = forecast_count(&own, end - 1); /* what all can push before `end` */
         for (size_t w = 0; w < d->n_workers; w++) {
             const struct worker_status *other = d->workers[w];
-            if (!is_expected(d, other, asker) || (other->is_waiting && !with_waiting))
+            if (!is_expected(d, other, asker) || (waits_for_work(d, other) && !with_waiting))
                 continue;
             const struct forecast f = forecast_of(d, other, asker);
             sooner += forecast_count(&f, end - 1);
@@ -223,6 +246,8 @@ static uint32_t assignment_size(const struct scheduler *d, const struct worker_s
         return count;
     if (asker->wants_one_assignment)
         return count;
+    if (asker->long_path_ms > 0) /* each further assignment would cost a round trip */
+        return count;
     const uint64_t push_us = UINT64_C(1000) * asker->push_ms;
     uint64_t size = divided_up(d->microbatches, SMALL_ASSIGNMENTS * n_workers);
     /* A push is free only if it is small, and ends within the next micro-batch. */
@@ -248,8 +273,8 @@ static uint64_t first_lateness(const struct scheduler *d, const struct worker_st
 {
     uint64_t first = NEVER_US;
     for (size_t w = 0; w < d->n_workers; w++)
-        if (is_expected(d, d->workers[w], asker) && !d->workers[w]->is_waiting)
-            first = least(first, us_until(d, d->workers[w]->heard_ms + d->workers[w]->quiet_ms));
+        if (is_expected(d, d->workers[w], asker) && !waits_for_work(d, d->workers[w]))
+            first = least(first, us_until(d, claim_due_ms(d->workers[w])));
     return most(first, SLACK_US / 2);
 }
 
@@ -285,6 +310,7 @@ static uint64_t reassignment_time(const struct scheduler *d, const struct scan *
      * interrupt a micro-batch, so a needless one would make it late for the next step. */
     if (backup.is_computed)
         timeout_us = most(timeout_us, microbatch_us);
+    timeout_us += UINT64_C(1000) * assignee->long_path_ms;
     const uint64_t unresponsive = left_of(timeout_us << least(backup.doublings, DOUBLINGS_MAX),
                                           us_since(d, assignee->heard_ms));
     if (!backup.is_computed) { /* a much faster asker need not wait for the timeout */

@@ -5,6 +5,8 @@
  *    core/elastic/placements.h decides that. Then core/elastic/saves.h tells the worker whether to
  *    hash, save or load a state, or to start, unless the worker must move to a different server.
  * 3. Within a step, core/elastic/scheduler.h assigns the micro-batches, until the step has its mean.
+ *    A worker on a long path gets its share of the next step with ORDER_DONE, if 2. would have
+ *    nothing to do for that step.
  * 4. A claim without an order waits until its time is over. Whatever can change an order wakes the
  *    job.
  *
@@ -139,6 +141,33 @@ static void refuse_if_disk_is_full(struct core *core, struct update *update, str
             "the server has no room for the checkpoint that this worker needs (--state-dir)");
 }
 
+/* May the worker skip its claim for the next step? That claim's answer must be certain: ORDER_START,
+ * on the same placement. */
+static bool may_assign_next_step(const struct core *core, const struct worker *worker)
+{
+    const struct elastic_job *elastic = worker->elastic;
+    const uint64_t next = worker->position.step + 1;
+    if (worker->status.long_path_ms == 0 || worker->want != WANT_WORK)
+        return false;
+    if (next != elastic_job_steps_done(elastic) || next >= worker->planned_steps)
+        return false;
+    if (elastic_job_worst_death(elastic) != NULL) /* only ORDER_COMPUTE can tell of that */
+        return false;
+    return !saves_need_claim(core, elastic) && placement_is_settled(core, worker);
+}
+
+static void answer_with_done(struct core *core, struct update *update, struct worker *worker)
+{
+    const bool assigns_next_step = may_assign_next_step(core, worker);
+    answer_claim(core, update, worker, (struct decision){.order = ORDER_DONE});
+    if (!assigns_next_step)
+        return;
+    const struct scheduler scheduler = scheduler_of(core, worker->elastic, &worker->status);
+    const struct decision decision = scheduler_decide(&scheduler, &worker->status);
+    if (decision.order == ORDER_COMPUTE)
+        answer_add_next_assignment(worker, decision.assignment);
+}
+
 /* Answers a waiting claim, if that needs no decision of the scheduler. */
 static void direct_worker(struct core *core, struct update *update, struct worker *worker)
 {
@@ -155,7 +184,9 @@ static void direct_worker(struct core *core, struct update *update, struct worke
         else if (is_step_done(elastic, worker->position.step))
             order = ORDER_DONE;
     }
-    if (order != ORDER_CONTINUE)
+    if (order == ORDER_DONE)
+        answer_with_done(core, update, worker);
+    else if (order != ORDER_CONTINUE)
         answer_claim(core, update, worker, (struct decision){.order = order});
     else if (worker->want == WANT_STEP || worker->want == WANT_RESUME)
         refuse_if_disk_is_full(core, update, worker);
@@ -340,6 +371,7 @@ static void update_position(struct core *core, struct worker *worker,
     worker->want = (enum want)claim->want;
     worker->position = (struct state_position){claim->step, claim->lineage};
     worker->placement = claim->placement;
+    worker->chunks = claim->chunks;
     worker->is_leaving = claim->is_leaving;
     worker->checkpoint_every = claim->checkpoint_every;
     worker->is_in_step = is_for_scheduler(claim->want) || claim->want == WANT_RESUME;
@@ -384,6 +416,8 @@ static bool update_status(struct core *core, struct worker *worker, const struct
         .push_ms = within_a_day_ms(claim->push_ms),
         .mean_bytes = claim->mean_bytes,
         .wants_one_assignment = claim->wants_one_assignment,
+        .long_path_ms = within_a_day_ms(claim->long_path_ms),
+        .pause_ms = claim->is_computing ? 0 : worker->busy_ms,
         .heard_ms = now_ms,
         .quiet_ms = waits ? (uint32_t)most(within_a_day_ms(claim->wait_ms), 1) : worker->quiet_ms,
         .ready_ms = now_ms + (waits ? 0 : worker->busy_ms),
@@ -506,12 +540,12 @@ void claim_take(struct core *core, const struct event *event, struct update *upd
     update_position(core, worker, claim);
     const bool is_of_use = update_status(core, worker, claim);
     update_placement(core, update, worker, claim);
-    placement_plan_handover(core, worker, claim->chunks);
+    placement_plan_handover(core, worker);
     placement_note_position(worker, core->now_ms);
     statistics_note_claim(worker, claim, core->now_ms);
     saves_note_claim(worker, claim, core->now_ms);
     saves_review(core, elastic);
-    if (claim->want == WANT_STEP)
+    if (worker_may_begin_step(worker))
         placement_retire_means(elastic, core->now_ms);
     answer_or_wait(core, update, worker, is_of_use);
     wake_by(core, elastic, saves_next_review_ms(core, elastic));

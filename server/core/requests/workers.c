@@ -44,6 +44,25 @@ struct reply *reply_to_claim(struct core *core, struct worker *worker, struct re
     return reply;
 }
 
+static void note_assignment(struct worker *worker, struct assignment assignment)
+{
+    struct worker_status *status = &worker->status;
+    status->assignments[status->n_assignments++] = assignment;
+    status->is_computing = true;
+    status->ready_ms += assignment.microbatches * status->microbatch_us / 1000;
+    worker->computing = assignment.first;
+    worker->assigned += assignment.microbatches;
+    statistics_note_assignment(worker, assignment.microbatches);
+}
+
+static void note_start(struct worker *worker, uint64_t step)
+{
+    struct coordination *placement = &worker->elastic->placement;
+    placement->started_steps = most(placement->started_steps, step + 1);
+    if (step == elastic_job_steps_done(worker->elastic))
+        worker->loads = 0;
+}
+
 /* Notes what the worker will do after the order, until it reports again. */
 static void follow_order(struct core *core, struct worker *worker, struct decision decision)
 {
@@ -57,26 +76,19 @@ static void follow_order(struct core *core, struct worker *worker, struct decisi
         status->step++;
         status->n_assignments = 0;
         status->is_computing = false;
+        status->link_free_ms = core->now_ms;
         status->quiet_ms = worker->quiet_ms;
         status->ready_ms += worker->busy_ms;
         worker->assigned_before = worker->assigned;
         worker->assigned = 0;
     } else if (decision.order == ORDER_COMPUTE) {
-        status->assignments[status->n_assignments++] = decision.assignment;
-        status->is_computing = true;
-        status->ready_ms += decision.assignment.microbatches * status->microbatch_us / 1000;
-        worker->computing = decision.assignment.first;
-        worker->assigned += decision.assignment.microbatches;
-        statistics_note_assignment(worker, decision.assignment.microbatches);
+        note_assignment(worker, decision.assignment);
     } else if (decision.order == ORDER_START) {
         status->is_idle = false;
         status->quiet_ms = 0;
         worker->is_in_step = true;
-        struct coordination *placement = &worker->elastic->placement;
-        worker->presence.placement = placement->id;
-        placement->started_steps = most(placement->started_steps, worker->position.step + 1);
-        if (worker->position.step == elastic_job_steps_done(worker->elastic))
-            worker->loads = 0;
+        worker->presence.placement = worker->elastic->placement.id;
+        note_start(worker, worker->position.step);
     } else if (decision.order == ORDER_WRITE) {
         worker->elastic->files.writer = worker;
     } else if (decision.order == ORDER_LOAD) {
@@ -124,6 +136,13 @@ void answer_claim(struct core *core, struct update *update, struct worker *worke
     }
     follow_order(core, worker, decision);
     reply_send(core, update, &worker->action, reply);
+}
+
+void answer_add_next_assignment(struct worker *worker, struct assignment assignment)
+{
+    worker->reply.claim.assignment = assignment;
+    note_start(worker, worker->status.step);
+    note_assignment(worker, assignment);
 }
 
 void refuse_claim(struct core *core, struct update *update, struct worker *worker, enum code code,
@@ -195,8 +214,9 @@ void worker_disconnect(struct core *core, struct worker *worker)
     presence_end(&worker->presence);
     if (worker->elastic == NULL)
         return;
+    /* A worker with an assignment of the next step may still have been in its update. */
     if (worker->status.is_computing &&
-        worker->status.step >= elastic_job_steps_done(worker->elastic))
+        worker->position.step >= elastic_job_steps_done(worker->elastic))
         note_death(worker, core->now_ms);
     statistics_note_departure(worker, worker->want != WANT_RESULT && worker->want != WANT_COPY,
                               core->now_ms);

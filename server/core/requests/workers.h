@@ -20,6 +20,9 @@ struct reply *reply_to_claim(struct core *core, struct worker *worker, struct re
 void answer_claim(struct core *core, struct update *update, struct worker *worker,
                   struct decision decision);
 
+/* Adds an assignment of the worker's next step to the ORDER_DONE that it has just been given. */
+void answer_add_next_assignment(struct worker *worker, struct assignment assignment);
+
 /* Answers a waiting claim with an error. */
 void refuse_claim(struct core *core, struct update *update, struct worker *worker, enum code code,
                   const char *why);

@@ -15,6 +15,10 @@ set_tests_properties(test_elastic_sim PROPERTIES TIMEOUT 300)
 add_test(NAME test_elastic_sim_returns
     COMMAND test_elastic_sim --from 4 --stride 12 --seeds $<IF:$<CONFIG:Dev>,10,100>)
 set_tests_properties(test_elastic_sim_returns PROPERTIES TIMEOUT 300)
+# In these histories, all workers are far from all servers.
+add_test(NAME test_elastic_sim_long_paths
+    COMMAND test_elastic_sim --from 5 --stride 12 --seeds $<IF:$<CONFIG:Dev>,4,30>)
+set_tests_properties(test_elastic_sim_long_paths PROPERTIES TIMEOUT 300)
 if(CMAKE_C_FLAGS MATCHES "--coverage")
     target_compile_definitions(test_elastic_sim PRIVATE WITH_COVERAGE)
 endif()

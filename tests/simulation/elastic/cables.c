@@ -74,7 +74,8 @@ void cable_write(struct cable *cable, enum way way, const void *bytes, size_t n)
     struct direction *direction = &cable->directions[way];
     struct packet *packet = malloc(sizeof *packet + n);
     must(packet != NULL);
-    const uint64_t latency = world.latency[machine] + any_below(world.latency[machine]);
+    const uint64_t jitter = world.has_exact_times ? 0 : any_below(world.latency[machine]);
+    const uint64_t latency = world.latency[machine] + jitter;
     direction->last_arrives =
         MAX(direction->last_arrives, virtual_now() + latency) + transfer_time(cable, n);
     *packet = (struct packet){.arrives = direction->last_arrives, .n = n, .fd = NO_DESCRIPTOR};

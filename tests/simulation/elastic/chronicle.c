@@ -752,6 +752,47 @@ static void play_unequal_arithmetic(void)
         broken("unshared work: the busiest worker has %.2f times its share", share);
 }
 
+static void make_paths_long(uint64_t latency)
+{
+    tell("all paths have a latency of %" PRIu64 " ms", latency / MS);
+    for (unsigned machine = 0; machine < world.n_trainers; machine++) {
+        world.latency[machine] = latency;
+        for (unsigned i = 0; i < world.n_hosts; i++)
+            world.paths[machine][i].shares_memory = false;
+    }
+}
+
+/* Equal workers on long paths get equal shares, and an ordinary step costs three round trips at most.
+ * A micro-batch may be shorter or longer than a round trip. */
+static void play_distant_machines(void)
+{
+    enum {
+        FIRST_STEPS = 12 /* in which the workers join, and the job spreads over its servers */
+    };
+    const uint64_t latency = (20 + any_below(100)) * MS, time = (100 + any_below(400)) * MS;
+    make_machines_equal();
+    make_paths_long(latency);
+    world.has_exact_times = true;
+    world.checkpoint_every = STEPS_MAX;
+    world.evaluation_time = 0;
+    for (unsigned machine = 0; machine < world.n_trainers; machine++)
+        world.microbatch_time[machine] = time;
+    await_results();
+    for (uint64_t step = FIRST_STEPS; step + 1 < world.steps; step++) {
+        const uint64_t step_time = world.begun[step + 1] - world.begun[step];
+        const uint64_t own_time =
+            4 * time + time / 10 + 10 * MS; /* with the update and the bytes */
+        if (step_time > own_time + 3 * 2 * latency)
+            broken("slow step: step %" PRIu64 " has cost %.1f round trips", step,
+                   (double)(step_time - own_time) / (double)(2 * latency));
+        for (unsigned machine = 0; machine < world.n_trainers; machine++)
+            if (world.computed[step][machine] != 4)
+                broken("unequal shares: machine %u has computed %" PRIu32
+                       " micro-batches of step %" PRIu64,
+                       machine, world.computed[step][machine], step);
+    }
+}
+
 /* All workers get SIGTERM, and SIGKILL after the time for a step, an evaluation and a save. That is
  * too short for a worker that has just begun a step, and must compute it alone. Only that step may
  * be lost. */
@@ -853,7 +894,14 @@ static void play_calm(void)
 static void play_with_fixed_servers(void)
 {
     const uint64_t plot = any_below(19);
-    if (world.seed % 12 == 3 && world.n_hosts > 1) {
+    const bool has_long_paths = world.seed % 12 == 5;
+    if (has_long_paths) { /* with rare checkpoints, most steps begin without a claim */
+        make_paths_long((3 + any_below(40)) * MS);
+        world.checkpoint_every = 3 + (uint32_t)any_below(STEPS_MAX);
+    }
+    if (has_long_paths && any_below(4) == 0) {
+        play_distant_machines();
+    } else if (world.seed % 12 == 3 && world.n_hosts > 1) {
         if (plot < 6)
             play_slow_server();
         else

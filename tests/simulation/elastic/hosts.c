@@ -188,6 +188,13 @@ static void greet(struct session *session, const Gradfold__V1__Request *message)
     send_header(session, &parts, 0);
 }
 
+static void answer_keep_alive(struct session *session, const Gradfold__V1__Request *message)
+{
+    struct encoded parts;
+    encode_done(&parts, message->id, GRADFOLD__V1__REQUEST__OP_KEEP_ALIVE);
+    send_header(session, &parts, 0);
+}
+
 /* Some buffers are refused, as for lack of memory. */
 static void add_buffer(struct session *session, const Gradfold__V1__Request *message)
 {
@@ -235,6 +242,8 @@ static void serve_request(struct session *session)
                                &error) == CODE_OK);
     if (message->op_case == GRADFOLD__V1__REQUEST__OP_HELLO) {
         greet(session, message);
+    } else if (message->op_case == GRADFOLD__V1__REQUEST__OP_KEEP_ALIVE) {
+        answer_keep_alive(session, message);
     } else if (message->op_case == GRADFOLD__V1__REQUEST__OP_ADD_BUFFER) {
         add_buffer(session, message);
     } else if (message->op_case == GRADFOLD__V1__REQUEST__OP_DROP_BUFFER) {

@@ -158,14 +158,18 @@ static void train(struct trainer *trainer, float *numbers, float *means)
             gf_loop_finish(trainer->loop);
             continue;
         }
+        world.begun[step] = virtual_now();
         trainer->state->steps++;
         while (gf_loop_next_microbatch(trainer->loop, &index)) {
             for (uint64_t i = 0, n = world.elements; i < n; i++)
                 numbers[i] = (float)gradient_of(trainer->state->weights[i], index);
-            task_sleep(time + any_below(time / 4));
+            const uint64_t duration = world.has_exact_times ? time : time + any_below(time / 4);
+            const bool works_after_push = trainer->process->number % 3 == 2;
+            task_sleep(works_after_push ? 0 : duration);
             trainer->microbatches += !gf_loop_is_replay(trainer->loop);
             world.computed[step][trainer->process->machine]++;
             push_gradient(trainer, step, index, numbers);
+            task_sleep(works_after_push ? duration : 0);
         }
         if (!gf_loop_mean(trainer->loop, (void *[]){means}))
             continue;

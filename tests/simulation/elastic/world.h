@@ -251,9 +251,11 @@ struct world {
     bool checks_determinism; /* half of the workers do */
     bool stops_at_zeros;     /* the programs call finish() at a mean of zeros, which no step has */
     bool has_unequal_arithmetic;
+    bool has_exact_times;     /* latencies and micro-batches do not vary */
     bool has_members;         /* machine i runs server i, and its worker gets only that address */
     uint64_t evaluation_time; /* after each update, at most */
     uint32_t computed[STEPS_MAX][TRAINERS_MAX]; /* micro-batches, by step and machine */
+    uint64_t begun[STEPS_MAX];                  /* when a worker last began each step */
     uint64_t microbatch_time[TRAINERS_MAX];
     uint64_t latency[USER + 1], bytes_per_second[USER + 1];
 

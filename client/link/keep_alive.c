@@ -1,0 +1,61 @@
+#include "link/keep_alive.h"
+
+#include <stdlib.h>
+
+#include "link/clock.h"
+#include "link/request_queue.h"
+
+enum {
+    INTERVAL_MS = 150
+};
+
+static const struct request_kind keep_alive_kind = {
+    .what = "keep alive",
+    .result = GRADFOLD__V1__RESPONSE__RESULT_KEEP_ALIVE,
+    .of_connection = true,
+};
+
+/* A push without an answer is judged by the bytes that the kernel has not sent yet. A KeepAlive
+ * would change that number, and a server with a hanging disk would seem to make progress. */
+static bool awaits_only_pulls(const struct link *link)
+{
+    list_each (entry, &link->awaiting)
+        if (!list_entry(entry, struct request, entry)->kind->answer_has_body)
+            return false;
+    return true;
+}
+
+uint64_t keep_alive_due_ms(const struct link *link)
+{
+    if (!link->keeps_alive || link->state != LINK_READY || link->keep_alive != NULL)
+        return NEVER;
+    if (!list_empty(&link->queue) || !awaits_only_pulls(link))
+        return NEVER;
+    return link->sent_ms + INTERVAL_MS;
+}
+
+static void keep_alive_ended(struct request *request)
+{
+    request->link->keep_alive = NULL;
+    request_free(request);
+}
+
+void keep_alive_tick(struct link *link, uint64_t now_ms)
+{
+    Gradfold__V1__KeepAlive message = GRADFOLD__V1__KEEP_ALIVE__INIT;
+    if (now_ms < keep_alive_due_ms(link))
+        return;
+    link->sent_ms = now_ms; /* without memory, the next attempt comes after the usual interval */
+    struct request *request = calloc(1, sizeof *request);
+    if (request == NULL)
+        return;
+    request->kind = &keep_alive_kind;
+    request->ended = keep_alive_ended;
+    request_begin(link, request, GF_NO_TIMEOUT);
+    if (request_pack(request, REQUEST(keep_alive, KEEP_ALIVE, &message), NULL) != GF_OK) {
+        request_free(request);
+        return;
+    }
+    link->keep_alive = request;
+    request_submit(request);
+}

@@ -1,0 +1,18 @@
+/* Keeps TCP's congestion window open on an idle connection.
+ *
+ * Linux halves the window for each retransmission timeout in which a connection has sent nothing,
+ * and that timeout is 200 ms plus a round trip. On a long path, the next transfer then spends many
+ * round trips in slow start. Only root can switch that off (net.ipv4.tcp_slow_start_after_idle).
+ *
+ * So a link with `keeps_alive` sends the request KeepAlive when it has been silent for 150 ms. The
+ * answer does the same for the server's direction. These requests are no progress, and the link
+ * never connects because of them. */
+#pragma once
+
+#include "link/link.h"
+
+/* When the next KeepAlive is due, or NEVER. */
+uint64_t keep_alive_due_ms(const struct link *link);
+
+/* Queues a KeepAlive if one is due. */
+void keep_alive_tick(struct link *link, uint64_t now_ms);
