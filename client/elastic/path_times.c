@@ -67,7 +67,11 @@ void path_times_note_exchange(struct loop_job *job, const struct layout *layout,
         if (is_local(job, server))
             continue;
         longest_ms = MAX(longest_ms, ms);
-        const double whole_us = 1000 * (double)ms * scale_of_share(placement, layout, i);
+        /* A round trip does not grow with the bytes. If it were scaled like them, the server with
+         * the smallest share would seem slow. */
+        const uint64_t round_trip_ms = MIN(server_long_path_ms(job, server), ms);
+        const double bytes_ms = (double)(ms - round_trip_ms) * scale_of_share(placement, layout, i);
+        const double whole_us = 1000 * (bytes_ms + (double)(round_trip_ms * placement->n_shards));
         add_path_time(placement_is_spread(placement) ? &server->spread_times : &server->alone_times,
                       ms, (uint64_t)whole_us / MAX(n_workers, 1));
     }

@@ -18,8 +18,6 @@ enum {
     WAIT_MS_MIN = 50,
     WAIT_ROUND_TRIPS_MIN = 4,
     REPORTS_IN_PUSH = 4,
-    /* A pause between steps may exceed the usual one by so much before the next assignment is stale. */
-    PAUSE_MARGIN_US = 1000 * 1000,
     CACHE_MIB = 64,
     BOOKKEEPING_BYTES = 256, /* about what a server keeps for each push and each node of a step */
     LONG_STEP_MS = 10000,    /* a worker that waits so long says so */
@@ -246,7 +244,8 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
     SET(&claim, want, want);
     SET(&claim, planned_steps, step->planned_steps);
     SET(&claim, finish, step->is_finish);
-    SET(&claim, is_leaving, want == WANT(STEP) ? job->wants_to_leave : step->is_leaving);
+    const bool trains = want == WANT(STEP) || want == WANT(WORK) || want == WANT(NOTHING);
+    SET(&claim, is_leaving, trains ? job->wants_to_leave : step->is_leaving);
     SET(&claim, lineage, job->position.lineage);
     SET(&claim, placement, job->placement->id);
     SET(&claim, is_placement_invalid, job->placement->is_invalid);
@@ -552,7 +551,8 @@ static bool start_step(struct loop_job *job, struct step *step,
 }
 
 /* After an unusual pause, such as an evaluation, the job may be many steps ahead. The worker must then
- * learn that before its program is within a step, where no checkpoint can be loaded. */
+ * learn that before its program is within a step, where no checkpoint can be loaded. A step takes
+ * longer than a micro-batch and a round trip, so the job cannot run away within that margin. */
 static bool may_start_without_claim(const struct loop_job *job, const struct step *step)
 {
     if (step->next.microbatches == 0 || job->wants_to_leave)
@@ -560,7 +560,9 @@ static bool may_start_without_claim(const struct loop_job *job, const struct ste
     const bool has_made_update =
         job->position.step == step->number + 1 && job->position.lineage == job->placement->id;
     const uint64_t pause_us = clock_now_us() - step->done_us;
-    const bool is_in_time = pause_us <= recent_times_usual(&step->pause_times) + PAUSE_MARGIN_US;
+    const uint64_t margin_us =
+        usual_microbatch_us(step) + UINT64_C(1000) * server_long_path_ms(job, job->servers->target);
+    const bool is_in_time = pause_us <= recent_times_usual(&step->pause_times) + margin_us;
     return has_made_update && is_in_time && placement_is_usable(job);
 }
 

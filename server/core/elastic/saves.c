@@ -19,6 +19,7 @@ enum {
     /* A state with AdamW has the bytes of 3 gradients, and rounding shrinks a push to a quarter. */
     SAVE_PUSHES_MAX = 16,
     SAVE_PUSHES_MIN = 3,
+    VOTE_ROUND_TRIPS = 3, /* that a step with a vote needs beyond an ordinary one */
     INTERVAL_MS_MIN = 250 /* a save of a tiny state costs more than its upload shows */
 };
 
@@ -364,7 +365,17 @@ void saves_note_claim(struct worker *worker, const struct claim_offer *claim, ui
     }
 }
 
-static bool worker_wants_checkpoint(const struct worker *worker, uint64_t now_ms)
+/* The saver is usually beside the coordinator, so the time of its save lacks what the vote costs the
+ * distant workers. */
+static uint64_t vote_cost_ms(const struct elastic_job *elastic)
+{
+    uint64_t round_trip_ms = 0;
+    for (size_t i = 0; i < elastic->n_workers; i++)
+        round_trip_ms = most(round_trip_ms, elastic->workers[i]->long_path_ms);
+    return VOTE_ROUND_TRIPS * round_trip_ms;
+}
+
+static bool worker_wants_checkpoint(const struct worker *worker, uint64_t vote_ms, uint64_t now_ms)
 {
     const struct elastic_job *elastic = worker->elastic;
     const struct save_timer *timer = &elastic->timer;
@@ -379,7 +390,7 @@ static bool worker_wants_checkpoint(const struct worker *worker, uint64_t now_ms
     /* A job that was interrupted once may never run for the usual interval. */
     const uint64_t doubled_ms =
         timer->was_interrupted ? left_of(timer->saved_ms, timer->started_ms) : UINT64_MAX;
-    const uint64_t usual_ms = most(timer->cost_ms, timer->stall_ms) * INTERVAL_SAVES;
+    const uint64_t usual_ms = most(most(timer->cost_ms, timer->stall_ms), vote_ms) * INTERVAL_SAVES;
     return age_ms >= most(least(usual_ms, doubled_ms), INTERVAL_MS_MIN);
 }
 
@@ -401,6 +412,7 @@ static bool is_checkpoint_due(const struct core *core, const struct elastic_job 
         core->now_ms - timer->saved_ms >= timer->cost_ms * URGENT_INTERVAL_SAVES;
     /* The worker that has called finish() may have died before its upload. */
     const bool lacks_result = elastic->has_finish && step >= elastic->finish_step;
+    const uint64_t vote_ms = vote_cost_ms(elastic);
     bool is_due = !timer->has_saved || export_waits || lacks_result;
     if (current->blobs != NULL && current->step >= step) /* this step is saved already */
         return false;
@@ -410,7 +422,7 @@ static bool is_checkpoint_due(const struct core *core, const struct elastic_job 
             continue;
         if (has_begun_step(worker, step) && !is_stranded(worker))
             return false;
-        is_due |= worker_wants_checkpoint(worker, core->now_ms);
+        is_due |= worker_wants_checkpoint(worker, vote_ms, core->now_ms);
     }
     return is_due;
 }
@@ -421,6 +433,9 @@ bool saves_need_claim(const struct core *core, const struct elastic_job *elastic
     const bool is_saved = elastic->checkpoints.current.step >= elastic_job_steps_done(elastic);
     if (elastic->save.stage != SAVE_NONE || elastic->has_finish || is_saved)
         return true;
+    for (size_t i = 0; i < elastic->n_workers; i++)
+        if (worker_at(elastic, i)->is_leaving) /* it will save its state, which needs a vote */
+            return true;
     return is_checkpoint_due(core, elastic);
 }
 

@@ -321,8 +321,8 @@ static uint64_t reassignment_time(const struct scheduler *d, const struct scan *
     /* A sender's first estimates are rough, so it gets the time that the asker would need. */
     const uint64_t needed_us = with_margin(own_us);
     const uint64_t watched = left_of(needed_us, us_since(d, assignee->sending_since_ms));
-    const bool is_slow =
-        assignee->is_sending && watched + needed_us < us_until(d, assignee->link_free_ms);
+    const uint64_t usual_us = most(watched + needed_us, SIMILAR_LINKS * push_us);
+    const bool is_slow = assignee->is_sending && usual_us < us_until(d, assignee->link_free_ms);
     return is_slow ? least(watched, unresponsive) : unresponsive;
 }
 

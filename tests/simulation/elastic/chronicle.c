@@ -778,6 +778,8 @@ static void play_distant_machines(void)
     for (unsigned machine = 0; machine < world.n_trainers; machine++)
         world.microbatch_time[machine] = time;
     await_results();
+    if (world.n_placements > 2) /* a second one may add servers that have answered late */
+        broken("needless move: the job has had %u placements on equal servers", world.n_placements);
     for (uint64_t step = FIRST_STEPS; step + 1 < world.steps; step++) {
         const uint64_t step_time = world.begun[step + 1] - world.begun[step];
         const uint64_t own_time =
