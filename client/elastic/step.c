@@ -18,6 +18,7 @@ enum {
     WAIT_MS_MIN = 50,
     WAIT_ROUND_TRIPS_MIN = 4,
     REPORTS_IN_PUSH = 4,
+    PAUSE_MARGIN_US_MAX = 1000000, /* other workers' micro-batches may be far shorter than ours */
     CACHE_MIB = 64,
     BOOKKEEPING_BYTES = 256, /* about what a server keeps for each push and each node of a step */
     LONG_STEP_MS = 10000,    /* a worker that waits so long says so */
@@ -562,7 +563,9 @@ static bool may_start_without_claim(const struct loop_job *job, const struct ste
     const uint64_t pause_us = clock_now_us() - step->done_us;
     const uint64_t margin_us =
         usual_microbatch_us(step) + UINT64_C(1000) * server_long_path_ms(job, job->servers->target);
-    const bool is_in_time = pause_us <= recent_times_usual(&step->pause_times) + margin_us;
+    const uint64_t allowed_us =
+        recent_times_usual(&step->pause_times) + MIN(margin_us, (uint64_t)PAUSE_MARGIN_US_MAX);
+    const bool is_in_time = pause_us <= allowed_us;
     return has_made_update && is_in_time && placement_is_usable(job);
 }
 

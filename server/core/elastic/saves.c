@@ -433,9 +433,11 @@ bool saves_need_claim(const struct core *core, const struct elastic_job *elastic
     const bool is_saved = elastic->checkpoints.current.step >= elastic_job_steps_done(elastic);
     if (elastic->save.stage != SAVE_NONE || elastic->has_finish || is_saved)
         return true;
-    for (size_t i = 0; i < elastic->n_workers; i++)
-        if (worker_at(elastic, i)->is_leaving) /* it will save its state, which needs a vote */
-            return true;
+    for (size_t i = 0; i < elastic->n_workers; i++) {
+        const struct worker *worker = worker_at(elastic, i);
+        if (worker->is_leaving && worker_is_responsive(worker, core->now_ms))
+            return true; /* it will save its state, which needs a vote */
+    }
     return is_checkpoint_due(core, elastic);
 }
 
