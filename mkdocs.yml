@@ -47,6 +47,7 @@ nav:
   - Guides:
       - push-pull.md
       - elastic.md
+      - pytorch.md
       - recipes.md
       - trainer.md
       - machines.md

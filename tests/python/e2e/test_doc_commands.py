@@ -84,7 +84,7 @@ def test_the_pages_quote_the_elastic_examples():
         ("worker.c", pasted("docs/recipes.md", "gf_loop_push", "c")),
         ("worker.c", pasted("docs/recipes.md", "gf_loop_open", "c")),
         ("flax_worker.py", pasted("docs/recipes.md", "nnx.reseed", "python")),
-        ("pytorch_loop.py", pasted("docs/recipes.md", "steps.report", "python")),
+        ("pytorch_loop.py", pasted("README.md", "steps.batches", "python")),
         ("pytorch_local_steps.py", pasted("docs/slow-links.md", "local.replica", "python")),
     ]:
         lines = iter(map(str.strip, (TOP / "client/examples" / example).read_text().splitlines()))

@@ -138,34 +138,6 @@ def test_pytorch_ends_with_the_same_weights_after_a_killed_worker(address, name,
     assert_same_trained_weights(outputs)
 
 
-def test_the_steps_of_the_pytorch_example_are_those_of_the_plain_loop(address, name, monkeypatch):
-    torch = pytest.importorskip("torch")
-    import pytorch_loop
-
-    def new_training():
-        torch.manual_seed(0)
-        model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.Tanh(), torch.nn.Linear(3, 1))
-        model[0].requires_grad_(False)
-        return model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
-
-    monkeypatch.setenv("GRADFOLD_SERVER", address)
-    loader = torch.utils.data.DataLoader(torch.randn(21, 3), batch_size=2)  # steps of 4, 4 and 3
-    plain, optimizer = new_training()
-    for _ in range(2):
-        for number, batch in enumerate(loader, 1):
-            plain(batch).square().mean().backward()
-            if number % 4 == 0 or number == len(loader):
-                optimizer.step()
-                optimizer.zero_grad()
-    model, optimizer = new_training()
-    steps = pytorch_loop.Steps(name, loader, model, 4, {"optimizer": optimizer})
-    for _ in steps.until(2 * steps.steps_in_epoch):
-        for batch in steps.batches():
-            model(batch).square().mean().backward()
-        optimizer.step()
-    torch.testing.assert_close(model.state_dict(), plain.state_dict())
-
-
 def test_a_straggler_makes_fewer_steps_and_ends_with_the_same_weights(address, client, name):
     rounds = 30
     outputs = run_all(

@@ -18,12 +18,12 @@ import numpy as np
 import torch
 
 from _gradfold_startup import patches
+from gradfold._torch_utils.samples import sample_of
 from gradfold._trainer import settings
 
 Path = tuple[Any, ...]  # names of attributes, and lists with the key of an item
 
 USE_TORCHRUN = "Without `gradfold worker` and make_elastic(), torchrun runs it on several GPUs"
-_SAMPLES = 1024  # elements of each array. A moving average changes all of them
 # Parts of a gradient by which kernels that are not deterministic can differ
 _ROUNDING, _ROUNDING_OF_16_BITS = 1e-3, 5e-2
 # The objects of these packages have no weights, but many attributes.
@@ -173,18 +173,6 @@ def reachable(trainer: Any, skipped: Iterable[Any]) -> Iterator[tuple[Path, Any]
                 queue.extend(((*path, key), child) for key, child in _children(value))
 
 
-def _sample(value: Any) -> tuple[Any, ...] | None:
-    """Returns None for all but arrays of floats. A single float is mostly a figure for a log."""
-    if isinstance(value, np.ndarray) and value.dtype.kind == "f" and value.size > 1:
-        return value.shape, value.flat[:: max(value.size // _SAMPLES, 1)].tobytes()
-    if not isinstance(value, torch.Tensor) or type(value.data) is not torch.Tensor:
-        return None
-    if not value.is_floating_point() or value.numel() < 2 or value.is_meta or value.is_sparse:
-        return None
-    elements = value.detach().reshape(-1)[:: max(value.numel() // _SAMPLES, 1)]
-    return value.shape, elements.cpu().double().numpy().tobytes()
-
-
 def _owner(path: Path) -> Path:
     """The attribute that holds the array, or its list."""
     while path and isinstance(path[-1], tuple):
@@ -207,7 +195,7 @@ class OutsideArrays:
 
     def _take_samples(self) -> dict[Path, tuple[Any, ...]]:
         arrays = reachable(self._trainer, self._state())
-        return {path: sample for path, value in arrays if (sample := _sample(value))}
+        return {path: sample for path, value in arrays if (sample := sample_of(value))}
 
     def _changed(self) -> list[Path]:
         before, self._samples = self._samples, self._take_samples()

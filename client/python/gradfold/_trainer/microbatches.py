@@ -19,7 +19,8 @@ from typing import Any
 import torch
 
 from _gradfold_startup import patches
-from gradfold._trainer import batch_norm, checks
+from gradfold._torch_utils import batch_norm
+from gradfold._trainer import checks
 
 _LOSSES_BY_TOKEN = ("cispo", "dapo", "vespo")
 _LOSSES_BY_ROW = ("dr_grpo", "grpo", "luspo", "sapo", None)  # RLOO has no loss_type
@@ -151,17 +152,12 @@ class Microbatches:
         statistics: dict[str, Any] = {}
         if self._is_weighted:
             statistics["weight"] = torch.tensor([self._weight], dtype=torch.float64, device="cpu")
-        if self.batch_norm.buffers:
-            change = self.batch_norm.take_change()
-            statistics["batch_norm"] = [
-                change if index in (None, place) else None for place in range(self.count)
-            ]
+        statistics["batch_norm"] = self.batch_norm.to_push(index, self.count)
         return statistics
 
     def end_step(self, statistics: dict[str, Any], loss: float) -> float:
         """Applies the summed statistics to the model and its gradients. Returns the step's loss."""
-        if changes := statistics.get("batch_norm"):
-            self.batch_norm.end_step(change for change in changes if change is not None)
+        self.batch_norm.end_step(statistics["batch_norm"])
         if weight := float(statistics.get("weight", 0)):
             self._scale_gradients(1 / weight)
             return loss / weight

@@ -18,7 +18,8 @@ from transformers import TrainerCallback
 from transformers.trainer_utils import has_length
 
 from gradfold._elastic import local_rounds
-from gradfold._trainer import batch_norm, checks, microbatches, settings
+from gradfold._torch_utils import batch_norm
+from gradfold._trainer import checks, microbatches, settings
 from gradfold.local_steps import LocalSteps
 
 _USUAL_REPLICAS = 4

@@ -37,11 +37,11 @@ from _gradfold_startup.patches import replaced
 from gradfold._client.client import Client
 from gradfold._elastic.log import log_line
 from gradfold._elastic.loop import ElasticLoop
+from gradfold._torch_utils import data
 from gradfold._trainer import (
     advice,
     base_model,
     checks,
-    data,
     microbatches,
     outputs,
     rounds,
@@ -153,7 +153,7 @@ class Worker:
             raise checks.refusal("it has read no batch, or it has a training loop of its own")
 
     def _seed(self, *place: Any) -> None:
-        transformers.set_seed(data.seed_of(self._trainer, *place))
+        transformers.set_seed(data.seed_of(self._trainer.args.seed, *place))
 
     def _warn_once(self, key: str, text: str) -> None:
         if key not in self._said:
@@ -186,7 +186,11 @@ class Worker:
             return [loss, *self._take_gradients().values()]
 
         checks.check_determinism(self._trainer, len(units), compute)
-        self._microbatches.batch_norm.check(lambda: compute(0))
+        if name := self._microbatches.batch_norm.find_unchainable_layer(lambda: compute(0)):
+            raise checks.refusal(
+                f"the running statistics of 'trainer.model.{name}' do not follow from its "
+                f"momentum and its number of calls. {checks.USE_TORCHRUN}"
+            )
         self._outside.check_batches()
 
     def _init_training_state(self, *args: Any, **kwargs: Any) -> tuple[int, int]:
@@ -277,7 +281,12 @@ class Worker:
         parameters = trainer.model.named_parameters()
         self._weights = {name: weight for name, weight in parameters if weight.requires_grad}
         checks.check_trained_weights(trainer, self._weights.values())
-        self._reader = reader = data.Reader(trainer, trainer.callback_handler.train_dataloader)
+        self._reader = reader = data.Reader(
+            trainer.callback_handler.train_dataloader,
+            trainer.args.seed,
+            trainer.args.gradient_accumulation_steps,
+            checks.refusal,
+        )
         self._cleanup.callback(reader.close)
         if (local_steps := self._options.local_steps or 1) > 1:
             self._rounds = self._plan_rounds(local_steps)

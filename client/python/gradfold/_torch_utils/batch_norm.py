@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterable
 
 import torch
 
-from gradfold._trainer import checks
-
 _LAYERS = (torch.nn.BatchNorm1d, torch.nn.BatchNorm2d, torch.nn.BatchNorm3d, torch.nn.SyncBatchNorm)
 _BUFFERS = ("running_mean", "running_var", "num_batches_tracked")
 
@@ -80,14 +78,26 @@ class Statistics:
                 so_far[-1] += calls
         return total
 
-    def end_step(self, changes: Iterable[torch.Tensor]) -> None:
-        """`changes` are the results of `take_change()`, in the order of the batches."""
-        self._write(self._start + self._chain(changes))
+    def to_push(self, index: int | None, count: int) -> list[torch.Tensor | None]:
+        """Takes the change of micro-batch `index` of `count`. Without an index: the `like`."""
+        if not self.buffers:
+            return []
+        change = self.take_change()
+        return [change if index in (None, place) else None for place in range(count)]
 
-    def check(self, compute_batch: Callable[[], object]) -> None:
-        """Compares two real batches with their chained changes, and undoes all since the start."""
+    def end_step(self, sums: Iterable[torch.Tensor | None]) -> None:
+        """Applies the step's sums of what `to_push()` has returned."""
+        if self.buffers:
+            self._write(self._start + self._chain(change for change in sums if change is not None))
+
+    def find_unchainable_layer(self, compute_batch: Callable[[], object]) -> str | None:
+        """Compares two real batches with their chained changes, and undoes all since the start.
+
+        Returns:
+            The name of a layer whose statistics differ, or None.
+        """
         if not self.take_change().any():
-            return
+            return None
         compute_batch()
         chained = self._start + self._chain([self._read() - self._start] * 2)
         compute_batch()
@@ -98,7 +108,5 @@ class Statistics:
             epsilon = torch.finfo(self.buffers[f"{name}.running_mean"].dtype).eps
             rounding = 0.01 * (actual - start).norm() + 4 * epsilon * actual.norm()
             if (expected - actual).norm() > rounding:
-                raise checks.refusal(
-                    f"the running statistics of 'trainer.model.{name}' do not follow from its "
-                    f"momentum and its number of calls. {checks.USE_TORCHRUN}"
-                )
+                return name
+        return None

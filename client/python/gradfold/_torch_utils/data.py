@@ -1,6 +1,7 @@
-"""Reads a Trainer's batches so that an epoch follows from the job's seed and the epoch alone.
+"""Reads a loader's batches so that an epoch follows from the job's seed and the epoch alone.
 
-A worker that joins can then begin with the job's epoch. Random numbers have three sources:
+A worker that joins can then begin with the job's epoch. Elastic Trainers and `Steps` both read
+their data in this way. Random numbers have three sources:
 
 1. The global generators get a seed for each epoch, and for each batch that is read.
 2. Generators that the loader, its dataset or its collator hold get a seed for each epoch. What an
@@ -18,20 +19,31 @@ import itertools
 import random
 import sysconfig
 import types
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
 import torch
-import transformers
 import xxhash
+from torch.utils.data import DataLoader, IterableDataset
 
-from gradfold._trainer import checks
+from gradfold._client.leaves import is_instance
 
 _GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _NOT_SEARCHED = (
-    *(str, bytes, int, float, torch.Tensor, np.ndarray, types.ModuleType, random.SystemRandom),
-    *(transformers.Trainer, transformers.PreTrainedModel, transformers.PreTrainedTokenizerBase),
+    str,
+    bytes,
+    int,
+    float,
+    torch.Tensor,
+    np.ndarray,
+    types.ModuleType,
+    random.SystemRandom,
+)
+_NOT_SEARCHED_OF_TRANSFORMERS = (
+    ("transformers.trainer", "Trainer"),
+    ("transformers.modeling_utils", "PreTrainedModel"),
+    ("transformers.tokenization_utils_base", "PreTrainedTokenizerBase"),
 )
 _NOT_SEARCHED_PACKAGES = ("accelerate.state", "fsspec", "logging", "multiprocess", "pyarrow")
 _SEARCHED_ITEMS = 200  # a longer container has rows of data
@@ -39,8 +51,19 @@ _SCRIPT_SEED_MAX = 2**32  # of PyTorch; its default seed, and one from the syste
 _END = object()
 
 
-def seed_of(trainer: Any, *place: Any) -> int:
-    return xxhash.xxh32_intdigest(repr((trainer.args.seed, *place)).encode())
+def seed_of(seed: int, *place: Any) -> int:
+    """Derives the seed for a place in the training, such as ("batch", step, index)."""
+    return xxhash.xxh32_intdigest(repr((seed, *place)).encode())
+
+
+def seed_all(seed: int) -> None:
+    """Seeds the global generators of Python, NumPy and PyTorch."""
+    random.seed(seed)
+    np.random.seed(seed)
+    if torch.accelerator.is_available():
+        torch.manual_seed(seed)
+    else:  # see findings/manual_seed_is_slow.sh
+        torch.default_generator.manual_seed(seed)
 
 
 def _add_batch(hasher: xxhash.xxh32, batch: Any, with_floats: bool) -> None:
@@ -62,10 +85,18 @@ def _add_batch(hasher: xxhash.xxh32, batch: Any, with_floats: bool) -> None:
         hasher.update(repr(batch).encode())
 
 
-def _exact_checksum(batches: list[Any]) -> int:
+def _checksum_of(batches: list[Any], with_floats: bool = True) -> int:
     hasher = xxhash.xxh32()
-    _add_batch(hasher, batches, with_floats=True)
+    _add_batch(hasher, batches, with_floats)
     return hasher.intdigest()
+
+
+def _tensors_in(batch: Any) -> Iterator[torch.Tensor]:
+    if isinstance(batch, torch.Tensor):
+        yield batch
+    elif isinstance(batch, (Mapping, list, tuple)):
+        for child in batch.values() if isinstance(batch, Mapping) else batch:
+            yield from _tensors_in(child)
 
 
 # -- Generators that the data holds ----------------------------------------------------------------
@@ -106,14 +137,21 @@ def _references(value: Any) -> Iterable[Any]:
     return [*getattr(value, "__dict__", {}).values(), type(value)]
 
 
+def _is_searched(value: Any) -> bool:
+    if isinstance(value, _NOT_SEARCHED) or type(value).__module__.startswith(
+        _NOT_SEARCHED_PACKAGES
+    ):
+        return False
+    return not any(is_instance(value, *name) for name in _NOT_SEARCHED_OF_TRANSFORMERS)
+
+
 def _held_generators(loader: Any) -> Iterator[tuple[Any, Any]]:
     """Yields each generator that the loader leads to, after the object that holds it."""
     seen, queue = {id(loader): loader}, collections.deque([loader])
     while queue:
         holder = queue.popleft()
         for value in _references(holder):
-            is_opaque = type(value).__module__.startswith(_NOT_SEARCHED_PACKAGES)
-            if id(value) in seen or is_opaque or isinstance(value, _NOT_SEARCHED):
+            if id(value) in seen or not _is_searched(value):
                 continue
             seen[id(value)] = value
             if isinstance(value, _GENERATORS):
@@ -146,19 +184,40 @@ def _set_seed(generator: Any, seed: int) -> None:
         generator.seed(seed)
 
 
-def _check_stream_has_seed(generator: Any) -> None:
+def _lacks_seed(generator: Any) -> bool:
     """Without a seed, NumPy takes 128 bits from the system. Before version 2, so does a copy."""
     entropy = getattr(getattr(generator.bit_generator, "seed_seq", None), "entropy", 0)
-    if isinstance(entropy, int) and entropy >= 2**64 and not np.__version__.startswith("1."):
-        raise checks.refusal(
-            "its stream is shuffled or mixed without a seed, so no other worker could read the "
-            "same data. set_seed() does not reach a stream: write shuffle(seed=0), or "
-            "interleave_datasets(..., seed=0)"
-        )
+    return isinstance(entropy, int) and entropy >= 2**64 and not np.__version__.startswith("1.")
+
+
+# -- Readers ---------------------------------------------------------------------------------------
+
+
+def _base_of(loader: Any) -> Any:
+    """Accelerate wraps the DataLoader."""
+    return getattr(loader, "base_dataloader", loader)
+
+
+def _set_epoch(loader: Any, epoch: int) -> None:
+    """A DistributedSampler or a stream takes its order from the epoch."""
+    if hasattr(loader, "set_epoch"):
+        loader.set_epoch(epoch)
+        return
+    sampler, batch_sampler, dataset = (
+        getattr(loader, name, None) for name in ("sampler", "batch_sampler", "dataset")
+    )
+    for part in sampler, batch_sampler, getattr(batch_sampler, "sampler", None), dataset:
+        if part is not None and hasattr(part, "set_epoch"):
+            part.set_epoch(epoch)
 
 
 class Reader:
-    """Reads the batches of a loader. The constructor checks that the reading can be repeated.
+    """Reads all batches of a loader. The constructor checks that the reading can be repeated.
+
+    Args:
+        seed: That of the job.
+        accumulation: The number of batches in a step.
+        refusal: Makes the exception for a reason why other workers could not read the same data.
 
     Attributes:
         epoch: The current epoch.
@@ -168,50 +227,69 @@ class Reader:
         settings: What other workers must have, too, to read the same batches.
     """
 
-    def __init__(self, trainer: Any, loader: Any) -> None:
-        self._trainer, self._loader = trainer, loader
+    def __init__(
+        self, loader: Any, seed: int, accumulation: int, refusal: Callable[[str], Exception]
+    ) -> None:
+        self._loader, self._seed = loader, seed
+        self._accumulation, self._refusal = accumulation, refusal
         self._seeds: list[tuple[Any, int]] = []  # each held generator, and its seed for epoch 0
-        self._given: list[tuple[Any, Any]] = []  # each held generator, and its state before train()
-        base = getattr(loader, "base_dataloader", loader)
+        self._given: list[tuple[Any, Any]] = []  # each held generator, and its state before the job
+        base = _base_of(loader)
         if getattr(base, "persistent_workers", False):  # they would keep their generators
             vars(base)["persistent_workers"] = False
+        if not getattr(base, "in_order", True) and base.num_workers > 0:
+            raise refusal(
+                "with in_order=False, the order of its batches depends on timing, so no other "
+                "worker could read the same data. Remove that option"
+            )
 
         # A collator may make its generator only for its first batch.
-        with_other_seeds = _exact_checksum(self._read_first_step("trial"))
+        with_other_seeds = _checksum_of(self._read_first_step("trial"))
         has_generators = self._adopt_generators(base)
-        checksum = _exact_checksum(self._read_first_step("job"))
+        checksum = _checksum_of(self._read_first_step("job"))
         self.first_step = self._read_first_step("job")
-        if not self.first_step or _exact_checksum(self.first_step) != checksum:
-            raise checks.refusal(
+        if not self.first_step or _checksum_of(self.first_step) != checksum:
+            raise refusal(
                 "its first batches are missing or different when they are read again with the same "
                 "seeds, so no other worker could read the same data. Let each pass over the data "
                 "begin anew: keep no counter, shuffle only a copy of a list, and draw from the "
                 "global generator of random, NumPy or PyTorch"
             )
-        self.settings: dict[str, Any] = {"the data of the first step": f"{self.checksum:08x}"}
+        shared_checksum = _checksum_of(self.first_step, with_floats=False)
+        self.settings: dict[str, Any] = {"the data of the first step": f"{shared_checksum:08x}"}
         # Each process of a loader has its own random numbers, and its own shards of a stream.
-        is_stream = isinstance(getattr(base, "dataset", None), torch.utils.data.IterableDataset)
+        is_stream = isinstance(getattr(base, "dataset", None), IterableDataset)
         if is_stream or has_generators or with_other_seeds != checksum:
             self.settings["dataloader_num_workers"] = getattr(base, "num_workers", 0)
 
     def _read_first_step(self, purpose: str) -> list[Any]:
-        self.begin_epoch(0, purpose)
-        if hasattr(self._loader, "set_epoch"):
-            self._loader.set_epoch(0)
-        batches = self.read(iter(self._loader), self._trainer.args.gradient_accumulation_steps)
-        if (
-            hasattr(self._loader, "gradient_state")
-            and self._loader.gradient_state.active_dataloader is self._loader
-        ):
-            self._loader.end()  # Accelerate does that only after the last batch
+        batches = self.read(self.open_epoch(0, purpose), self._accumulation)
+        self._abandon_epoch()
         return batches
+
+    def _abandon_epoch(self) -> None:
+        """Accelerate ends its loader only after the last batch."""
+        accelerate_state = getattr(self._loader, "gradient_state", None)
+        if accelerate_state is not None and accelerate_state.active_dataloader is self._loader:
+            self._loader.end()
+
+    def _new_iterator(self) -> Iterator[Any]:
+        return iter(self._loader)
+
+    def _check_stream_has_seed(self, generator: Any) -> None:
+        if _lacks_seed(generator):
+            raise self._refusal(
+                "its stream is shuffled or mixed without a seed, so no other worker could read the "
+                "same data. set_seed() does not reach a stream: write shuffle(seed=0), or "
+                "interleave_datasets(..., seed=0)"
+            )
 
     def _adopt_generators(self, loader: Any) -> bool:
         """Returns True if anything but a sampler holds a generator."""
         next_numbers: dict[Any, int] = {}
         for holder, generator in _held_generators(loader):
             if type(holder).__module__.startswith("datasets."):
-                _check_stream_has_seed(generator)
+                self._check_stream_has_seed(generator)
                 continue
             self._given.append((generator, _get_state(generator)))
             is_torch = isinstance(generator, torch.Generator)
@@ -220,7 +298,7 @@ class Reader:
                 self._seeds.append(
                     (
                         generator,
-                        seed if seed < _SCRIPT_SEED_MAX else seed_of(self._trainer, "sampler"),
+                        seed if seed < _SCRIPT_SEED_MAX else seed_of(self._seed, "sampler"),
                     )
                 )
                 continue
@@ -231,7 +309,7 @@ class Reader:
                 else copy.deepcopy(generator).random()
             )
             number = next_numbers.setdefault(key, len(next_numbers))
-            self._seeds.append((generator, seed_of(self._trainer, "generator", number)))
+            self._seeds.append((generator, seed_of(self._seed, "generator", number)))
         return bool(next_numbers)
 
     def close(self) -> None:
@@ -248,7 +326,26 @@ class Reader:
         self._after_last_read: list[tuple[Any, Any]] = []
         for generator, seed in self._seeds:
             _set_seed(generator, (seed + epoch) % _SCRIPT_SEED_MAX)
-        transformers.set_seed(seed_of(self._trainer, purpose, epoch))
+        seed_all(seed_of(self._seed, purpose, epoch))
+
+    def open_epoch(self, epoch: int, purpose: str = "job") -> Iterator[Any]:
+        """Begins an epoch, and returns the iterator for `read()`."""
+        self._abandon_epoch()
+        self.begin_epoch(epoch, purpose)
+        _set_epoch(self._loader, epoch)
+        return self._new_iterator()
+
+    def load(self, item: Any, number: int) -> Any:
+        """Returns the batch for an item from `read()`. `number` is its place in the epoch.
+
+        It is a copy, because a program may change its batch, and may have to compute it again.
+        """
+        pinned_copies = {
+            id(tensor): torch.empty_like(tensor, pin_memory=True).copy_(tensor)
+            for tensor in _tensors_in(item)
+            if tensor.is_cpu and tensor.is_pinned()
+        }
+        return copy.deepcopy(item, pinned_copies)
 
     def read(self, iterator: Iterator[Any], count: int) -> list[Any]:
         """Returns fewer batches at the end of the data."""
@@ -256,7 +353,7 @@ class Reader:
         for generator, state in self._after_last_read:
             _set_state(generator, state)
         while len(batches) < count:
-            transformers.set_seed(seed_of(self._trainer, self._purpose, self.epoch, self.batches))
+            seed_all(seed_of(self._seed, self._purpose, self.epoch, self.batches))
             if (batch := next(iterator, _END)) is _END:
                 break
             self.batches += 1
@@ -264,3 +361,60 @@ class Reader:
             batches.append(batch)
         self._after_last_read = [(generator, _get_state(generator)) for generator, _ in self._seeds]
         return batches
+
+
+class IndexReader(Reader):
+    """Reads only the indices of the batches, so that a worker loads just those that it computes."""
+
+    def __init__(self, loader: Any, *arguments: Any) -> None:
+        base = _base_of(loader)
+        is_batched = base.batch_sampler is not None
+        self._sampler = base.batch_sampler if is_batched else base.sampler
+        self._device = loader.device if loader is not base else None
+        self._wanted: list[Any] = []  # the indices that `_fetcher` loads next
+
+        def wanted_indices() -> Iterator[Any]:
+            while True:
+                yield self._wanted.pop()
+
+        indices: dict[str, Any] = {"sampler": wanted_indices(), "batch_size": None}
+        if is_batched:
+            indices = {"batch_sampler": wanted_indices()}
+        self._fetcher = iter(
+            DataLoader(
+                base.dataset, collate_fn=base.collate_fn, pin_memory=base.pin_memory, **indices
+            )
+        )
+        super().__init__(loader, *arguments)
+
+    @staticmethod
+    def can_read(loader: Any) -> bool:
+        """A subclass with its own `__iter__` may do anything with the indices."""
+        base = _base_of(loader)
+        is_plain = isinstance(base, DataLoader) and type(base).__iter__ is DataLoader.__iter__
+        if not is_plain or base.num_workers > 0 or isinstance(base.dataset, IterableDataset):
+            return False
+        return loader is base or (
+            type(loader).__name__ == "DataLoaderShard" and not loader.skip_batches
+        )
+
+    def _new_iterator(self) -> Iterator[Any]:
+        return map(copy.copy, self._sampler)  # a sampler may fill one list again and again
+
+    def _read_first_step(self, purpose: str) -> list[Any]:
+        items = super()._read_first_step(purpose)
+        return [self.load(indices, number) for number, indices in enumerate(items)]
+
+    def load(self, item: Any, number: int) -> Any:
+        """Loads a batch. Its random numbers follow from its place, and not from earlier batches."""
+        place = "load", self._purpose, self.epoch, number
+        for generator, seed in self._seeds:
+            _set_seed(generator, seed_of(seed, *place))
+        seed_all(seed_of(self._seed, *place))
+        self._wanted.append(item)
+        batch = next(self._fetcher)
+        if self._device is None:
+            return batch
+        from accelerate.utils import send_to_device
+
+        return send_to_device(batch, self._device)

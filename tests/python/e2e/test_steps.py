@@ -1,0 +1,323 @@
+"""Steps gives the plain loop's model, with the same bits for any workers and faults."""
+
+import math
+import os
+import re
+import signal
+import subprocess
+import sys
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+import forkserver  # noqa: E402
+import steps_trainings as trainings  # noqa: E402
+from cluster import run_script  # noqa: E402
+from pages import pasted  # noqa: E402
+from server import SCALE, wait_until  # noqa: E402
+from steps_trainings import ACCUMULATION, Rows, loss_of, new_model  # noqa: E402
+from torch import nn  # noqa: E402
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn  # noqa: E402
+from torch.utils.data import DataLoader, TensorDataset  # noqa: E402
+
+import gradfold  # noqa: E402
+import gradfold.testing  # noqa: E402
+from gradfold.torch import Steps  # noqa: E402
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*(multi-threaded|worker processes in total)")
+
+
+@pytest.fixture(autouse=True)
+def address(monkeypatch):
+    with gradfold.testing.server() as server:
+        monkeypatch.setenv("GRADFOLD_SERVER", server.address)
+        monkeypatch.setenv("GRADFOLD_JOB", "job")
+        yield server.address
+
+
+@pytest.fixture
+def accelerate():
+    """Accelerate keeps its settings in global variables."""
+    module = pytest.importorskip("accelerate")
+    yield module
+    module.state.AcceleratorState._reset_state(reset_partial_state=True)
+    module.state.GradientState._reset_state()
+
+
+def new_steps(loader=None, **options):
+    model, optimizer = new_model()
+    loader = DataLoader(Rows(), 4) if loader is None else loader
+    state = {"optimizer": optimizer}
+    return Steps(None, loader, model, ACCUMULATION, state, **options), model, optimizer
+
+
+def train(steps, model, optimizer, count):
+    for _ in steps.until(count):
+        for rows in steps.batches():
+            loss_of(model, rows).backward()
+        optimizer.step()
+
+
+# -- The result ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", trainings.LOADERS_WITHOUT_NOISE)
+def test_the_model_and_the_epochs_are_those_of_the_plain_loop(name):
+    loader = trainings.LOADERS_WITHOUT_NOISE[name]()
+    (plain, optimizer), expected = new_model(), []
+    for epoch in range(3):
+        batches = list(loader)
+        for first in range(0, len(batches), ACCUMULATION):
+            losses = [loss_of(plain, rows) for rows in batches[first : first + ACCUMULATION]]
+            sum(losses).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            is_last = first + ACCUMULATION >= len(batches)
+            expected.append((epoch, is_last, pytest.approx(sum(losses).item(), rel=1e-4)))
+
+    (steps, model, optimizer), seen = new_steps(loader), {}
+    for step in steps.until(len(expected)):
+        for rows in steps.batches():
+            loss = loss_of(model, rows)
+            loss.backward()
+            steps.report(loss)
+        optimizer.step()
+        seen[step] = steps.epoch, steps.ends_epoch, steps.loop.loss()
+    torch.testing.assert_close(model.state_dict(), plain.state_dict())
+    assert list(seen.values()) == expected
+
+
+def work(address, *arguments):
+    os.environ["GRADFOLD_SERVER"] = address
+    trainings.train(*arguments)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", trainings.LOADERS)
+def test_a_kill_and_a_join_within_an_epoch_change_no_bit(address, tmp_path, name):
+    results = [tmp_path / own for own in ("alone", "successor", "joiner")]
+    alone = forkserver.fork(work, address, "alone", name, results[0])
+    victim = forkserver.fork(work, address, "job", name, tmp_path / "victim", 9)
+    victim.join(60 * SCALE)
+    assert victim.exitcode == -signal.SIGKILL
+    successor = forkserver.fork(work, address, "job", name, results[1], None, 13)
+    wait_until(results[1].with_suffix(".waits").exists, "step 13", 60 * SCALE)
+    joiner = forkserver.fork(work, address, "job", name, results[2])
+    for process in alone, successor, joiner:
+        process.join(60 * SCALE)
+        assert process.exitcode == 0
+    assert len({result.read_text() for result in results}) == 1
+
+
+@pytest.mark.parametrize("name", ["shuffled", "processes", "distributed sampler", "batch sampler"])
+def test_each_epoch_and_each_batch_has_new_random_numbers(name):
+    (steps, model, optimizer), batches = new_steps(trainings.LOADERS[name]()), {}
+    for step in steps.until(2 * steps.steps_in_epoch):
+        for rows in steps.batches():
+            batches[rows.numpy().tobytes()] = step, torch.cdist(rows, trainings.table()).argmin(1)
+            loss_of(model, rows).backward()
+        optimizer.step()
+    assert len(batches) == 2 * math.ceil(trainings.ROWS / 4)
+    first_rows = [
+        {int(row) for step, rows in batches.values() if step == first for row in rows}
+        for first in (0, steps.steps_in_epoch)
+    ]
+    assert first_rows[0] != first_rows[1]
+
+
+def test_without_processes_a_worker_loads_only_the_batches_that_it_computes():
+    train(*new_steps(checkpoint_every=1), count=4)
+    rows = Rows()
+    steps, model, optimizer = new_steps(DataLoader(rows, 4), check_determinism=False)
+    loads_at_start = rows.loads
+    train(steps, model, optimizer, count=5)
+    assert rows.loads - loads_at_start == 4 * ACCUMULATION
+
+
+def test_gradients_get_the_layout_of_their_weights():
+    model = nn.Conv2d(3, 4, 2).to(memory_format=torch.channels_last)
+    steps = Steps(None, DataLoader(torch.ones(4, 3, 2, 2)), model, 2, {}, check_determinism=False)
+    for _ in steps.until(1):
+        for images in steps.batches():
+            model(images).sum().backward()
+        assert model.weight.grad.stride() == model.weight.stride()
+
+
+def test_steps_needs_no_transformers():
+    program = (
+        "import sys, gradfold.torch; assert not {'transformers', 'accelerate'} & {*sys.modules}"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+# -- Mistakes --------------------------------------------------------------------------------------
+
+
+class CountingRows(Rows):
+    def __getitem__(self, row):
+        return super().__getitem__(row) + self.loads
+
+
+@pytest.mark.parametrize(
+    "make_loader, remedy",
+    [
+        (lambda: DataLoader(CountingRows(), 4), "keep no counter"),
+        (lambda: iter(DataLoader(Rows(), 4)), "each pass over the data begin anew"),
+        (lambda: DataLoader(Rows(), 4, num_workers=1, in_order=False), "Remove that option"),
+    ],
+)
+def test_data_that_cannot_be_read_again_is_refused_at_the_start(make_loader, remedy):
+    with pytest.raises(TypeError, match=f"cannot use this DataLoader: .*{remedy}"):
+        new_steps(make_loader())
+
+
+def test_a_worker_with_other_loader_processes_is_refused():
+    train(*new_steps(), count=1)
+    with pytest.raises(gradfold.AlreadyExists, match="num_workers"):
+        new_steps(DataLoader(Rows(), 4, num_workers=1))
+
+
+def test_a_worker_whose_later_data_differ_is_refused():
+    order = list(range(trainings.ROWS))
+    train(*new_steps(DataLoader(Rows(), 4, sampler=order)), count=3)
+    order[20:] = reversed(order[20:])
+    with pytest.raises(RuntimeError, match="reads other data"):
+        train(*new_steps(DataLoader(Rows(), 4, sampler=order)), count=4)
+
+
+def unfreeze(model, _):
+    model[0].bias.requires_grad_()
+
+
+def change_frozen_weight(model, _):
+    model[0].bias.data += 1
+
+
+def call_backward(model, _):
+    model[-1].bias.sum().backward()
+
+
+@pytest.mark.parametrize(
+    "place, mistake, message",
+    [
+        ("before", call_backward, "backward.. was called before"),
+        ("inside", lambda _, optimizer: optimizer.step(), "Move optimizer.step"),
+        ("inside", lambda _, optimizer: optimizer.zero_grad(), "no batch has left a gradient"),
+        ("after", unfreeze, "were frozen when Steps was created"),
+        ("after", change_frozen_weight, "changes the frozen weight '0.bias'"),
+    ],
+)
+def test_a_mistake_in_the_loop_gets_an_error_with_its_remedy(place, mistake, message):
+    steps, model, optimizer = new_steps()
+
+    def reach(reached_place):
+        if reached_place == place:
+            mistake(model, optimizer)
+
+    with pytest.raises((TypeError, RuntimeError), match=message):
+        for _ in steps.until(3):
+            reach("before")
+            for rows in steps.batches():
+                loss_of(model, rows).backward()
+                reach("inside")
+            optimizer.step()
+            reach("after")
+
+
+def test_weights_of_the_optimizer_outside_of_the_model_are_refused():
+    model, _ = new_model()
+    optimizer = torch.optim.SGD([*model.parameters(), nn.Parameter(torch.ones(()))])
+    with pytest.raises(TypeError, match="ModuleList"):
+        Steps(None, DataLoader(Rows(), 4), model, 4, {"optimizer": optimizer})
+
+
+def test_a_buffer_that_each_batch_changes_is_refused():
+    model = nn.utils.spectral_norm(nn.Linear(5, 3))
+    optimizer = torch.optim.SGD(model.parameters())
+    steps = Steps(None, DataLoader(Rows(), 4), model, 4, {"optimizer": optimizer})
+    with pytest.raises(gradfold.InvalidArgument, match="has changed the state.*weight_[uv]"):
+        train(steps, model, optimizer, count=2)
+
+
+def test_a_loop_that_keeps_accumulate_is_told_so(accelerate):
+    accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=ACCUMULATION)
+    model, optimizer, loader = accelerator.prepare(*new_model(), DataLoader(Rows(), 4))
+    steps = Steps(None, loader, model, ACCUMULATION, {"optimizer": optimizer})
+    with pytest.raises(RuntimeError, match=r"cannot use accelerator.accumulate\(\)"):
+        for _ in steps.until(2):
+            for rows in steps.batches():
+                with accelerator.accumulate(model):
+                    accelerator.backward(loss_of(model, rows))
+                    optimizer.step()
+
+
+# -- The guide -------------------------------------------------------------------------------------
+
+
+def run_excerpt(text, **variables):
+    """Returns the variables after an excerpt of the guide has trained a small model."""
+    torch.manual_seed(0)
+    points = torch.randn(100, 20)
+    model = nn.Sequential(nn.Linear(20, 8), nn.ReLU(), nn.Linear(8, 2))
+    optimizer = torch.optim.SGD(model.parameters(), 0.5, momentum=0.5)
+    variables |= {
+        "model": model,
+        "optimizer": optimizer,
+        "scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.9),
+        "loader": DataLoader(TensorDataset(points, (points[:, 0] > 0).long()), 4),
+        "criterion": nn.CrossEntropyLoss(),
+        "evaluate": lambda own: (own(points).argmax(1) == (points[:, 0] > 0)).float().mean(),
+        "epochs": 3,
+        "device": "cpu",
+    }
+    names = [Steps, AveragedModel, get_ema_multi_avg_fn, math, torch]
+    variables |= {value.__name__: value for value in names} | {"nn": nn}
+    exec(text, variables)
+    return variables
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        pasted("docs/pytorch.md", "model.eval()", "python"),
+        pasted("docs/pytorch.md", "AveragedModel", "python"),
+        pasted("docs/pytorch.md", "GradScaler", "python"),
+    ],
+    ids=["evaluation", "scheduler", "float16"],
+)
+def test_the_excerpts_of_the_guide_train(text):
+    variables = run_excerpt(text)
+    assert variables["evaluate"](variables["model"]) > 0.8
+
+
+def test_both_sides_of_the_recipe_for_accelerate_give_one_model(accelerate):
+    lines = pasted("docs/pytorch.md", "accelerator.prepare", "diff").splitlines()
+    models = []
+    for other_side in "+-":
+        text = "\n".join(line[1:] for line in lines if not line.startswith(other_side))
+        models.append(run_excerpt(text, Accelerator=accelerate.Accelerator)["model"])
+    torch.testing.assert_close(*(model.state_dict() for model in models))
+
+
+@pytest.mark.slow
+def test_the_guides_script_saves_its_step_at_sigterm_and_continues(tmp_path):
+    plain = pasted("docs/pytorch.md", "# train.py", "python")
+    loop = pasted("docs/pytorch.md", "import Steps", "python")
+    script = re.sub(r"(?s)loader = .*optimizer.step\(\)\n", lambda _: loop, plain)
+    stop = "    if step == 20 and 'STOP' in os.environ:\n        os.kill(os.getppid(), 15)\n"
+    stop += "        time.sleep(2)\n"
+    script = "import os, time\n" + script.replace("    if step % 16", stop + "    if step % 16")
+    (tmp_path / "train.py").write_text(script)
+    command = pasted("docs/pytorch.md", "gradfold worker").strip()
+    said = run_script(
+        tmp_path,
+        f"""
+        unset GRADFOLD_SERVER GRADFOLD_JOB GRADFOLDD_LOCAL GRADFOLDD_UNIX
+        STOP=1 {command} || echo "status $?"
+        test ! -e model.pt
+        {command}""",
+    )
+    assert "status 143" in said and "resumes from step 21" in said, said
+    first, *_, last = map(float, re.findall(r"loss ([\d.]+)", said))
+    assert last < 0.8 * first and (tmp_path / "model.pt").exists()
