@@ -31,6 +31,7 @@ _JOB = "GRADFOLD_JOB"
 _POOL_PROGRAMS = ("from multiprocess", "joblib.externals.loky")
 # Processes that have got SIGTERM, maybe in the last step of an earlier loop
 _signalled: set[int] = set()
+_turn_files: list[int] = []  # the descriptors that hold the lock of wait_for_turn()
 
 
 class Report(enum.Enum):
@@ -134,7 +135,14 @@ def wait_for_turn() -> None:
     """
     if DIRECTORY in os.environ:
         path = os.path.join(os.environ[DIRECTORY], "turn")
-        fcntl.lockf(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), fcntl.LOCK_EX)  # until the exit
+        _turn_files.append(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600))
+        fcntl.lockf(_turn_files[-1], fcntl.LOCK_EX)  # until end_turn(), or the exit
+
+
+def end_turn() -> None:
+    """Lets the next worker run its script up to a further training, which all of them share."""
+    while _turn_files:
+        os.close(_turn_files.pop())
 
 
 @contextlib.contextmanager

@@ -57,9 +57,23 @@ def _check_setup(accumulation: int) -> None:
             f"accumulation is {accumulation}, but accelerator.backward() divides each loss by "
             f"{accelerate.num_steps}. Pass accumulation=accelerator.gradient_accumulation_steps"
         )
+    if accelerate is not None and accelerate.num_steps != accumulation:
+        log_line(
+            "accelerator.backward() does not divide the loss, because the Accelerator has "
+            f"gradient_accumulation_steps=1. Set it to {accumulation}, unless your script divides "
+            "each loss itself",
+            is_warning=True,
+        )
     for name in env.MICROBATCHES, env.LOCAL_STEPS:
         if os.environ.get(name):
             log_line(f"{name} applies only to a Trainer, and Steps ignores it", is_warning=True)
+
+
+def _length_of(loader: Any) -> int | None:
+    try:
+        return len(loader)
+    except TypeError:
+        return None
 
 
 class _Buffers:
@@ -67,8 +81,9 @@ class _Buffers:
 
     def __init__(self, model: torch.nn.Module) -> None:
         self._model = model
-        saved = model.state_dict()
-        self._names = [name for name, _ in model.named_buffers() if name in saved]
+        # Wrappers, as for activation checkpointing, have other names in state_dict().
+        saved = {id(tensor) for tensor in model.state_dict(keep_vars=True).values()}
+        self._names = [name for name, buffer in model.named_buffers() if id(buffer) in saved]
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         return {name: self._model.get_buffer(name) for name in self._names}
@@ -141,7 +156,8 @@ class Steps:
         if taken := [key for key in _OWN_KEYS if key in state]:
             raise ValueError(f"cannot use {taken} as keys of `state`, because Steps uses them")
         _check_setup(accumulation)
-        self._job, self._loader, self._model = job, loader, model
+        self._job, self._model = job, model
+        self._stated_length = _length_of(loader)
         self._accumulation, self._seed = accumulation, seed
         self._weights = {name: own for name, own in model.named_parameters() if own.requires_grad}
         self._batch_norm = batch_norm.Statistics(model)
@@ -167,7 +183,9 @@ class Steps:
         self._loss: torch.Tensor | float | None = None
         self._frozen_samples: dict[str, Any] = {}
         self._was_training = False
-        settings = {"seed": seed, "batches in an epoch": self._length(), **reader.settings}
+        self._has_warned_of_length = False
+        settings = {"seed": seed, "batches in an epoch": self._stated_length, **reader.settings}
+        settings["dataloader_num_workers"] = reader.processes  # it changes the random numbers
         self.loop = ElasticLoop(
             None,
             job,
@@ -182,12 +200,6 @@ class Steps:
             **options,
         )
 
-    def _length(self) -> int | None:
-        try:
-            return len(self._loader)
-        except TypeError:
-            return None
-
     @property
     def steps_in_epoch(self) -> int:
         """The number of steps in an epoch, according to `len(loader)`.
@@ -195,7 +207,7 @@ class Steps:
         Raises:
             TypeError: The loader reads a stream without a length.
         """
-        batches = self._length()
+        batches = self._stated_length
         if batches is None:
             raise TypeError(
                 "cannot count the steps of an epoch: the loader has no length. Give until() a "
@@ -215,6 +227,7 @@ class Steps:
             RuntimeError: This worker's data differ from those of the other workers.
             TypeError: The script changes a frozen weight, or which weights are trained.
         """
+        worker_command.end_turn()  # a script may train in several stages
         self._clear_gradients()
         with contextlib.closing(self._data), contextlib.closing(self.loop.steps(count)) as numbers:
             for step in numbers:
@@ -254,6 +267,7 @@ class Steps:
         self._take_sums()
         self._position.load_state_dict(self._data.next_position().state_dict())
         self.ends_epoch = self._position.epoch > self.epoch
+        self._check_length()
         self._seed_all("update")
 
     def report(self, loss: torch.Tensor | float) -> None:
@@ -298,8 +312,8 @@ class Steps:
     def _end_step(self) -> None:
         self._clear_gradients()
         self._steps_made += 1
+        self._check_trained_weights()
         if self._steps_made <= _EARLY_STEPS or self._steps_made % _CHECK_EVERY == 0:
-            self._check_trained_weights()
             self._check_frozen_weights()
 
     def _take_sums(self) -> None:
@@ -347,6 +361,18 @@ class Steps:
                     f"cannot share this training: it changes the frozen weight '{name}', which a "
                     "worker that joins would not get. Add that weight's module to `state`"
                 )
+
+    def _check_length(self) -> None:
+        """Each process of a stream ends with a short batch, which len(loader) does not count."""
+        length = self._stated_length
+        if length is None or self._position.batches < length or self._has_warned_of_length:
+            return
+        self._has_warned_of_length = True
+        log_line(
+            f"the epoch has more than the {length} batches that len(loader) reports, so "
+            "steps_in_epoch is too small, and the training may end before its last epoch does",
+            is_warning=True,
+        )
 
     def _check_before_batches(self) -> None:
         if any(weight.grad is not None for weight in self._weights.values()):

@@ -144,6 +144,28 @@ def test_gradients_get_the_layout_of_their_weights():
         assert model.weight.grad.stride() == model.weight.stride()
 
 
+def test_a_joiner_gets_the_buffers_of_a_layer_with_activation_checkpointing():
+    from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+
+    means = []
+    for _ in "first worker", "joiner":
+        model, optimizer = new_model()
+        model[1] = checkpoint_wrapper(model[1])
+        steps = Steps(None, DataLoader(Rows(), 4), model, ACCUMULATION, {"optimizer": optimizer})
+        train(steps, model, optimizer, count=3)
+        means.append(model[1].running_mean)
+    assert means[0].any() and torch.equal(*means)
+
+
+def test_a_batch_is_no_part_of_a_larger_storage():
+    steps, model, optimizer = new_steps(list(trainings.table().split(5)))
+    for _ in steps.until(1):
+        for rows in steps.batches():
+            assert rows.untyped_storage().nbytes() == rows.nbytes
+            loss_of(model, rows).backward()
+        optimizer.step()
+
+
 def test_steps_needs_no_transformers():
     program = (
         "import sys, gradfold.torch; assert not {'transformers', 'accelerate'} & {*sys.modules}"
@@ -223,6 +245,15 @@ def test_a_mistake_in_the_loop_gets_an_error_with_its_remedy(place, mistake, mes
                 reach("inside")
             optimizer.step()
             reach("after")
+
+
+def test_an_epoch_that_is_longer_than_its_loader_says_gets_a_warning(caplog, capfd):
+    class ShortLength(list):
+        def __len__(self):
+            return 2 * ACCUMULATION
+
+    train(*new_steps(ShortLength(trainings.table().split(5))), count=4)
+    assert (caplog.text + capfd.readouterr().err).count("steps_in_epoch is too small") == 1
 
 
 def test_weights_of_the_optimizer_outside_of_the_model_are_refused():

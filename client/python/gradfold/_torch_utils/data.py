@@ -14,6 +14,7 @@ Any other source shows when the first batches are read twice, and is refused bef
 import collections
 import contextlib
 import copy
+import dataclasses
 import functools
 import itertools
 import random
@@ -81,6 +82,8 @@ def _add_batch(hasher: xxhash.xxh32, batch: Any, with_floats: bool) -> None:
     elif isinstance(batch, (list, tuple)):
         for child in batch:
             _add_batch(hasher, child, with_floats)
+    elif dataclasses.is_dataclass(batch):
+        _add_batch(hasher, getattr(batch, "__dict__", None), with_floats)
     elif isinstance(batch, (str, int)):
         hasher.update(repr(batch).encode())
 
@@ -97,6 +100,17 @@ def _tensors_in(batch: Any) -> Iterator[torch.Tensor]:
     elif isinstance(batch, (Mapping, list, tuple)):
         for child in batch.values() if isinstance(batch, Mapping) else batch:
             yield from _tensors_in(child)
+
+
+def _copy_of(batch: Any) -> Any:
+    """deepcopy() alone would lose pinned memory, and copy the whole storage of a view."""
+    copies = {}
+    for tensor in _tensors_in(batch):
+        if tensor.is_cpu and tensor.is_pinned():
+            copies[id(tensor)] = torch.empty_like(tensor, pin_memory=True).copy_(tensor)
+        elif not tensor.requires_grad:
+            copies[id(tensor)] = tensor.clone()
+    return copy.deepcopy(batch, copies)
 
 
 # -- Generators that the data holds ----------------------------------------------------------------
@@ -224,6 +238,7 @@ class Reader:
         batches: The number of batches that were read in this epoch.
         checksum: Of those batches.
         first_step: The batches of step 0.
+        processes: The loader's `num_workers`.
         settings: What other workers must have, too, to read the same batches.
     """
 
@@ -235,6 +250,7 @@ class Reader:
         self._seeds: list[tuple[Any, int]] = []  # each held generator, and its seed for epoch 0
         self._given: list[tuple[Any, Any]] = []  # each held generator, and its state before the job
         base = _base_of(loader)
+        self.processes: int = getattr(base, "num_workers", 0)
         if getattr(base, "persistent_workers", False):  # they would keep their generators
             vars(base)["persistent_workers"] = False
         if not getattr(base, "in_order", True) and base.num_workers > 0:
@@ -260,7 +276,7 @@ class Reader:
         # Each process of a loader has its own random numbers, and its own shards of a stream.
         is_stream = isinstance(getattr(base, "dataset", None), IterableDataset)
         if is_stream or has_generators or with_other_seeds != checksum:
-            self.settings["dataloader_num_workers"] = getattr(base, "num_workers", 0)
+            self.settings["dataloader_num_workers"] = self.processes
 
     def _read_first_step(self, purpose: str) -> list[Any]:
         batches = self.read(self.open_epoch(0, purpose), self._accumulation)
@@ -340,12 +356,7 @@ class Reader:
 
         It is a copy, because a program may change its batch, and may have to compute it again.
         """
-        pinned_copies = {
-            id(tensor): torch.empty_like(tensor, pin_memory=True).copy_(tensor)
-            for tensor in _tensors_in(item)
-            if tensor.is_cpu and tensor.is_pinned()
-        }
-        return copy.deepcopy(item, pinned_copies)
+        return _copy_of(item)
 
     def read(self, iterator: Iterator[Any], count: int) -> list[Any]:
         """Returns fewer batches at the end of the data."""
@@ -412,7 +423,7 @@ class IndexReader(Reader):
             _set_seed(generator, seed_of(seed, *place))
         seed_all(seed_of(self._seed, *place))
         self._wanted.append(item)
-        batch = next(self._fetcher)
+        batch = _copy_of(next(self._fetcher))  # without collating, it is the dataset's own memory
         if self._device is None:
             return batch
         from accelerate.utils import send_to_device
