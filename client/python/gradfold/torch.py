@@ -181,6 +181,7 @@ class Steps:
         self.epoch, self.ends_epoch = 0, False
         self._step, self._steps_made = 0, 0
         self._loss: torch.Tensor | float | None = None
+        self._metrics: dict[str, torch.Tensor | float] = {}
         self._frozen_samples: dict[str, Any] = {}
         self._was_training = False
         self._has_warned_of_length = False
@@ -255,14 +256,16 @@ class Steps:
             if not self._data.has(index):
                 self.loop.push(index, None)
                 continue
-            batch, self._loss = self._data.load(index), None
+            batch = self._data.load(index)
+            self._loss, self._metrics = None, {}
             self._seed_all("batch", index)
             with self._checked_batch():
                 yield batch
             gradients = {name: weight.grad for name, weight in self._weights.items()}
             statistics = self._batch_norm.to_push(index, self._accumulation)
-            self.loop.push(index, {"gradients": gradients, "batch_norm": statistics}, self._loss)
-            del gradients  # the next batch needs the memory
+            arrays = {"gradients": gradients, "batch_norm": statistics}
+            self.loop.push(index, arrays, self._loss, metrics=self._metrics)
+            del gradients, arrays  # the next batch needs the memory
             self._clear_gradients()
         self._take_sums()
         self._position.load_state_dict(self._data.next_position().state_dict())
@@ -270,8 +273,15 @@ class Steps:
         self._check_length()
         self._seed_all("update")
 
-    def report(self, loss: torch.Tensor | float) -> None:
-        """Notes the loss of the current batch. `loop.loss()` then returns the sum over the step."""
+    def report(self, loss: torch.Tensor | float, **metrics: torch.Tensor | float) -> None:
+        """Notes the loss of the current batch. `loop.loss()` then returns the sum over the step.
+
+        Args:
+            loss: A number, or a tensor with one element.
+            **metrics: Further numbers, such as `accuracy=0.9`. They need `Steps(..., metrics=True)`.
+                `loop.metrics()` returns their means over the step's batches.
+        """
+        self._metrics = metrics
         self._loss = loss.detach() if isinstance(loss, torch.Tensor) else loss
 
     # -- The parts of a step -----------------------------------------------------------------------

@@ -157,6 +157,18 @@ def test_a_joiner_gets_the_buffers_of_a_layer_with_activation_checkpointing():
     assert means[0].any() and torch.equal(*means)
 
 
+def test_a_reported_metric_is_averaged_over_the_batches_of_a_step():
+    steps, model, optimizer = new_steps(DataLoader(Rows(0), 4), metrics=True)
+    for _ in steps.until(1):
+        for rows in steps.batches():
+            loss = loss_of(model, rows)
+            loss.backward()
+            steps.report(loss, label=rows[:, 0].mean())
+        optimizer.step()
+        expected = trainings.table()[: 4 * ACCUMULATION, 0].mean().item()
+        assert steps.loop.metrics() == {"label": pytest.approx(expected, rel=1e-5)}
+
+
 def test_a_batch_is_no_part_of_a_larger_storage():
     steps, model, optimizer = new_steps(list(trainings.table().split(5)))
     for _ in steps.until(1):
