@@ -278,7 +278,7 @@ class Steps:
 
         Args:
             loss: A number, or a tensor with one element.
-            **metrics: Further numbers, such as `accuracy=0.9`. They need `Steps(..., metrics=True)`.
+            **metrics: Further numbers, such as `accuracy=0.9`, if Steps has got `metrics=True`.
                 `loop.metrics()` returns their means over the step's batches.
         """
         self._metrics = metrics

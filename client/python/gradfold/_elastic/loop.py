@@ -5,7 +5,7 @@ import math
 import operator
 import os
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import Any, NamedTuple
 
@@ -459,7 +459,7 @@ class ElasticLoop:
         self._has_taken_mean = False
         return self._call(lib.gf_loop_next_step, unsigned("count", count, 64), step)
 
-    def steps(self, count: int) -> Iterator[int]:
+    def steps(self, count: int) -> Generator[int, None, None]:
         """Yields steps until the job has done `count` steps, or a worker calls `finish()`.
 
         The numbers begin at the job's checkpoint, and can jump or repeat: see `is_replay`. At the

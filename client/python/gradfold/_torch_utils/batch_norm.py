@@ -108,5 +108,5 @@ class Statistics:
             epsilon = torch.finfo(self.buffers[f"{name}.running_mean"].dtype).eps
             rounding = 0.01 * (actual - start).norm() + 4 * epsilon * actual.norm()
             if (expected - actual).norm() > rounding:
-                return name
+                return str(name)
         return None

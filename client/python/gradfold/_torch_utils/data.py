@@ -290,7 +290,8 @@ class Reader:
             self._loader.end()
 
     def _new_iterator(self) -> Iterator[Any]:
-        return iter(self._loader)
+        loader: Iterable[Any] = self._loader
+        return iter(loader)
 
     def _check_stream_has_seed(self, generator: Any) -> None:
         if _lacks_seed(generator):
