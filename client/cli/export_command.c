@@ -6,7 +6,7 @@
 
 #include "command.h"
 #include "interrupt.h"
-#include "safetensors/checkpoint_file.h"
+#include "storage/checkpoint_file.h"
 
 const struct command_option export_options[] = {
     {.name = "force",

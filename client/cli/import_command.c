@@ -3,7 +3,7 @@
 #include <inttypes.h>
 
 #include "command.h"
-#include "safetensors/checkpoint_file.h"
+#include "storage/checkpoint_file.h"
 
 const struct command_option import_options[] = {
     OPTION_SERVER,

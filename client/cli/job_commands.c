@@ -6,7 +6,7 @@
 #include "command.h"
 #include "ended_jobs.h"
 #include "interrupt.h"
-#include "safetensors/checkpoint_folder.h"
+#include "storage/checkpoint_folder.h"
 
 /* -- Connections. All functions print their errors. -- */
 

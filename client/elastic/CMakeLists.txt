@@ -37,5 +37,5 @@ gradfold_layer(elastic
         tombstone_list.c
         uploads.c
         user_state.c
-    LINKS lib safetensors fold m
+    LINKS lib storage fold m
 )

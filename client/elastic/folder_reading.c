@@ -8,7 +8,7 @@
 #include "elastic/folder.h"
 #include "elastic/user_state.h"
 #include "link/report.h"
-#include "safetensors/checkpoint_file.h"
+#include "storage/checkpoint_file.h"
 
 #define CANNOT_KEEP_JOB "cannot keep job '%s' in the checkpoint folder: %s"
 

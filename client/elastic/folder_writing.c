@@ -17,7 +17,7 @@
 #include "elastic/folder.h"
 #include "elastic/health_checks.h"
 #include "link/clock.h"
-#include "safetensors/checkpoint_file.h"
+#include "storage/checkpoint_file.h"
 
 enum {
     BUFFER_BYTES = 1 << 20,

@@ -17,7 +17,7 @@
 #include "elastic/checkpoints.h"
 #include "elastic/comparison.h"
 #include "elastic/metrics.h"
-#include "safetensors/checkpoint_folder.h"
+#include "storage/checkpoint_folder.h"
 
 /* Where the program is. loop.c has the table of the transitions. */
 enum phase {

@@ -10,7 +10,7 @@
 
 #include "base/body_hash.h"
 #include "fuzz.h"
-#include "safetensors/checkpoint_file.h"
+#include "storage/checkpoint_file.h"
 
 static char *written;
 static size_t written_bytes;

@@ -68,7 +68,7 @@ MAY_SEE = {
     },
     "client/cli": {
         "cli",
-        "safetensors",
+        "storage",
         "gradfold",
         "dashboard",
         "access",
@@ -79,7 +79,7 @@ MAY_SEE = {
         "base/utf8.h",
     },
     "client/collectives": {"collectives", "lib", "link", "proto", "base", "gradfold"},
-    "client/safetensors": {"safetensors", "base", "gradfold"},
+    "client/storage": {"storage", "base", "gradfold"},
     "client/lib": {"lib", "link", "proto", "access", "tls", "base", "gradfold"},
     "client/link": {"link", "proto", "access", "tls", "lossless", "base"},
 }
@@ -147,7 +147,7 @@ SYSTEM_ONLY = {
 # Libraries that only some folders may use.
 LIBRARY_OF = {
     "microhttpd.h": {"server/admin", "common/dashboard", "client/cli"},
-    "jansson.h": {"server/admin", "client/cli", "client/safetensors"},
+    "jansson.h": {"server/admin", "client/cli", "client/storage"},
     "zstd.h": {"common/lossless"},
     "uv.h": {"server", "server/net", "server/admin", "server/store"},
 }

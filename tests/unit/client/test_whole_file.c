@@ -11,7 +11,7 @@
 
 #include <cmocka.h>
 
-#include "safetensors/whole_file.h"
+#include "storage/whole_file.h"
 
 static enum file_system {
     LOCAL,

@@ -1,4 +1,4 @@
-#include "safetensors/storage.h"
+#include "storage/storage.h"
 
 #include <dirent.h>
 #include <errno.h>
@@ -11,7 +11,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#include "safetensors/bucket.h"
+#include "storage/bucket.h"
 
 struct storage {
     atomic_uint holders;

@@ -1,4 +1,4 @@
-#include "safetensors/whole_file.h"
+#include "storage/whole_file.h"
 
 #include <errno.h>
 #include <fcntl.h>

@@ -8,7 +8,7 @@
 #include <string.h>
 
 #include "base/body_hash.h"
-#include "safetensors/stored_array.h"
+#include "storage/stored_array.h"
 
 struct tensor_range {
     uint64_t begin, end;

@@ -17,7 +17,7 @@
 #include <stdint.h>
 #include <time.h>
 
-#include "safetensors/storage.h"
+#include "storage/storage.h"
 
 #define CHECKPOINT_DIR_VARIABLE "GRADFOLD_CHECKPOINT_DIR"
 

@@ -5,7 +5,7 @@
 #pragma once
 
 #include "gradfold/elastic.h"
-#include "safetensors/storage.h"
+#include "storage/storage.h"
 
 #define CHECKSUM_TENSOR "gradfold.checksum" /* the last tensor: XXH3 of all bytes before it */
 

@@ -1,4 +1,4 @@
-#include "safetensors/stored_array.h"
+#include "storage/stored_array.h"
 
 #include <inttypes.h>
 #include <math.h>

@@ -1,4 +1,4 @@
-#include "safetensors/bucket.h"
+#include "storage/bucket.h"
 
 #include <errno.h>
 #include <fcntl.h>

@@ -8,7 +8,7 @@
 #define XXH_INLINE_ALL
 #include <xxhash.h>
 
-#include "safetensors/stored_array.h"
+#include "storage/stored_array.h"
 
 enum {
     WRITE_BYTES = 1 << 20 /* small enough to stay in the cache between the hash and the write */

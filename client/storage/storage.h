@@ -7,7 +7,7 @@
 #include <stdint.h>
 #include <time.h>
 
-#include "safetensors/whole_file.h"
+#include "storage/whole_file.h"
 
 struct storage_entry {
     const char *name;

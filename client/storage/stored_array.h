@@ -4,7 +4,7 @@
 
 #include <jansson.h>
 
-#include "safetensors/checkpoint_file.h"
+#include "storage/checkpoint_file.h"
 
 #define METADATA_KEY          "__metadata__"
 #define file_fail(error, ...) (error_set(error, CODE_INVALID_ARGUMENT, __VA_ARGS__), false)

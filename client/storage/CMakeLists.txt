@@ -1,5 +1,5 @@
 # Depends on no other part of the client, so both gradfoldctl and the library can link it.
-gradfold_layer(safetensors
+gradfold_layer(storage
     SOURCES
         bucket.c
         checkpoint_folder.c
@@ -10,8 +10,8 @@ gradfold_layer(safetensors
         whole_file.c
     LINKS base PkgConfig::JANSSON
 )
-target_include_directories(safetensors PUBLIC ${public_headers})
-target_include_directories(safetensors SYSTEM PRIVATE ${XXHASH_INCLUDE_DIRS})
+target_include_directories(storage PUBLIC ${public_headers})
+target_include_directories(storage SYSTEM PRIVATE ${XXHASH_INCLUDE_DIRS})
 
 # bucket.c names the helper's source in assembler.
 set_source_files_properties(bucket.c PROPERTIES

@@ -1,4 +1,4 @@
-#include "safetensors/checkpoint_folder.h"
+#include "storage/checkpoint_folder.h"
 
 #include <errno.h>
 #include <inttypes.h>

@@ -16,7 +16,7 @@
  *                                       fails */
 #pragma once
 
-#include "safetensors/storage.h"
+#include "storage/storage.h"
 
 #define PYTHON_VARIABLE "GRADFOLD_PYTHON"
 
