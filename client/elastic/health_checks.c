@@ -147,7 +147,7 @@ static void note_process(struct server_view *server, uint32_t id)
     server->spread_times = server->alone_times = (struct path_times){0};
 }
 
-/* A member's line can have the member's own address, which must not displace the first one. */
+/* A join command can contain the member's own address, which must not displace the first one. */
 static bool is_duplicate(struct server_list *servers, const struct server_view *server)
 {
     if (servers->roster != NULL && roster_has_server(servers->roster) && server == servers->all)

@@ -68,7 +68,7 @@ static gf_code hello_accept(struct link *link, struct request *request,
 }
 
 static const struct request_kind hello_kind = {
-    .what = "hello",
+    .what = "cannot connect",
     .result = GRADFOLD__V1__RESPONSE__RESULT_HELLO,
     .measures_round_trip = true,
     .accept = hello_accept,

@@ -39,7 +39,7 @@ class Setting:
 
 def start(cluster, machines, options):
     first, *others = machines
-    line = first.run(cluster.first_command(*options)).printed_line()
+    line = first.run(cluster.first_command(*options)).printed_join_command()
     for machine in others:
         machine.run(line)
 

@@ -1,4 +1,4 @@
-"""Machines on which a user runs `gradfold worker --listen`, and pastes the lines that it prints.
+"""Machines on which a user runs `gradfold worker --listen`, and runs the join commands that it prints.
 
 The machines are those of network.py, and the folder of each is its disk. A router connects them.
 It drops what it cannot deliver, so a lost machine causes timeouts and no errors, as on the
@@ -142,21 +142,22 @@ class Machine(network.Machine):
         self.wait_until(self.has_ended, "the end of the command")
         return self.process.returncode
 
-    def printed_line(self):
-        """Returns the newest line for a further machine that the terminal shows."""
+    def printed_join_command(self):
+        """Returns the newest join command that the terminal shows."""
         pattern = re.compile(r"^    (GRADFOLD_SERVER=.*)\n", re.M)
-        lines = self.wait_until(lambda: pattern.findall(self.output()), "a printed line")
+        lines = self.wait_until(lambda: pattern.findall(self.output()), "a join command")
         return shlex.split(lines[-1])
 
-    def asked_line(self):
-        return shlex.split(self.shell(f"gradfold line --job {JOB} --show-secret"))
+    def asked_join_command(self):
+        return shlex.split(self.shell(f"gradfold join-command --job {JOB} --show-secret"))
 
     def wait_for_members(self, machines):
         """Waits until the messages say that each other machine has joined, and is still there."""
 
         def has_joined(machine):
             events = re.findall(f"the machine at {re.escape(machine.endpoint)} (.*)", self.output())
-            return machine is self or 2 * events.count("has joined") > len(events)
+            arrivals = events.count("has joined") + events.count("is a member of the job")
+            return machine is self or 2 * arrivals > len(events)
 
         names = [machine.endpoint for machine in machines]
         self.wait_until(lambda: all(map(has_joined, machines)), f"the members {names}")
@@ -260,10 +261,10 @@ class Cluster(network.Network):
         return ["gradfold", "worker", "--job", JOB, *listen, *options, *self.program]
 
     def start(self, machines, *options):
-        """Runs the first command on the first machine, and its line on the others. Returns the
-        machines when all train."""
+        """Runs the first command on the first machine, and its join command on the others.
+        Returns the machines when all train."""
         first, *others = machines
-        line = first.run(self.first_command(*options)).train().printed_line()
+        line = first.run(self.first_command(*options)).train().printed_join_command()
         for machine in others:
             machine.run(line)
         return [machine.train() for machine in machines]

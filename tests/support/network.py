@@ -334,5 +334,5 @@ def connected_machines(mbits, paths=NEAR):
 
 def joining_words(machine):
     """Follows what `gradfold worker --listen` has told a log about adding a machine."""
-    command = machine.wait_for(r"to add a machine, run `(gradfold line .*?)`")[1]
+    command = machine.wait_for(r"to add a machine, run `(gradfold join-command .*?)`")[1]
     return shlex.split(machine.shell(f"{command} --show-secret"))

@@ -30,13 +30,15 @@ def finish_on(cluster, machine):
 
 def expect_no_training(machine):
     assert not machine.has_ended() and not machine.step_times(), machine.output()
-    assert not re.search("^result |the machine at .* has joined", machine.output(), re.M)
+    assert not re.search(
+        "^result |the machine at .* (has joined|is a member)", machine.output(), re.M
+    )
 
 
 def test_a_machine_that_was_lost_in_step_0_waits(tmp_path):
     with Cluster(tmp_path, seconds=1) as cluster:
         first, second = cluster.add(), cluster.add()
-        second.run(first.run(cluster.first_command()).printed_line())
+        second.run(first.run(cluster.first_command()).printed_join_command())
         second.wait_for(f"job '{JOB}' (is new|resumes from step 0)")
         first.wait_for_members([second])
         first.kill()
@@ -65,7 +67,7 @@ def test_two_machines_wait_for_the_third_of_their_last_step(cluster):
 @pytest.mark.parametrize("folder", ["remote home", "option on one machine"])
 def test_a_checkpoint_folder_that_the_others_lack_proves_nothing(cluster, tmp_path, folder):
     other, stale = cluster.add(), cluster.add()
-    join_command = other.run(cluster.first_command()).printed_line()
+    join_command = other.run(cluster.first_command()).printed_join_command()
     if folder == "remote home":
         variables = mounts.imitate(stale.folder / "home", mounts.NFS)
         variables["HOME"] = stale.folder / "home"
@@ -88,7 +90,7 @@ def test_a_new_join_command_that_reaches_nobody_leaves_an_earlier_job_alone(clus
         (cluster.folder / "hurry").unlink()
     old.kill()
     cluster.partition([new])
-    join_command = new.run(cluster.first_command()).printed_line()
+    join_command = new.run(cluster.first_command()).printed_join_command()
     for _ in range(2):  # the first attempt must not make the command a known one
         old.run(join_command).wait_for(f"{WAITS}.*is not used until a member confirms")
         expect_no_training(old)
@@ -103,7 +105,7 @@ def test_a_new_join_command_that_reaches_nobody_leaves_an_earlier_job_alone(clus
 
 def test_each_join_command_that_was_answered_stays_valid(cluster):
     first, second = cluster.start([cluster.add(), cluster.add()])
-    older_join_command, newer_join_command = second.words, second.asked_line()
+    older_join_command, newer_join_command = second.words, second.asked_join_command()
     assert older_join_command != newer_join_command
     second.kill()
     second.run(newer_join_command).train()

@@ -28,7 +28,7 @@ def options_of_help(command):
 @pytest.mark.parametrize(
     "program, section, commands",
     [
-        ("gradfold", "1", ["worker", "line", "token"]),
+        ("gradfold", "1", ["worker", "join-command", "token"]),
         ("gradfoldctl", "1", COMMANDS),
         ("gradfoldd", "8", []),
     ],

@@ -359,7 +359,7 @@ def test_the_command_for_local_steps_reaches_the_trainer_and_further_machines(st
     assert training.status() == 0
     assert "4 replicas make 8 local steps" in training.output()
     assert "step 12" in training.output()
-    line = ["gradfold", "line", "--job", "chat", "--show-secret"]
+    line = ["gradfold", "join-command", "--job", "chat", "--show-secret"]
     printed = subprocess.check_output(line, env=network.environment(tmp_path / "home"), text=True)
     assert "--rounding fine --local-steps 8" in printed
 
@@ -473,7 +473,9 @@ def test_a_script_that_chooses_its_gpu_gets_one_worker_there(start, running, tmp
 
 
 @pytest.mark.slow
-def test_another_machine_finishes_an_unseeded_trainer_with_the_printed_line(start, tmp_path):
+def test_another_machine_finishes_an_unseeded_trainer_with_the_printed_join_command(
+    start, tmp_path
+):
     pytest.importorskip("transformers")
     (tmp_path / "at-once").touch()
     with network.Network(tmp_path, machines=1, start_server=False) as hosts:

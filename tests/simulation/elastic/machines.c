@@ -1,7 +1,7 @@
 /* Histories in which each machine runs a server, as under `gradfold worker --listen`. The real
  * gf_member decides, and command_main() does what the Python command does around it.
  *
- * 1. The first machine begins the job, and the others paste its line. One may be behind NAT, and one
+ * 1. The first machine begins the job, and the others run its join command. One may be behind NAT, and one
  *    may have a slow link.
  * 2. Faults hit one machine after the other. After each, all workers must make steps. A lost machine
  *    is replaced by one with a new address and an empty disk.
@@ -236,7 +236,7 @@ static void *command_main(void *data)
 
 static void start_command(struct machine *machine)
 {
-    tell("machine %u starts at %s, with the line '%s'", machine->number, machine->address,
+    tell("machine %u starts at %s, with the join command '%s'", machine->number, machine->address,
          machine->line);
     if (host_of(machine)->rig == NULL)
         host_start(host_of(machine));
@@ -501,7 +501,7 @@ static void plan_machines(void)
          with_slow_link);
 }
 
-/* The pasted lines may come before the first command, and their workers before the first one. */
+/* The join commands may come before the first command, and their workers before the first one. */
 static void begin_job(void)
 {
     const unsigned first_started = (unsigned)any_below(world.n_hosts);

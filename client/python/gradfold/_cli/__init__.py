@@ -19,13 +19,13 @@ Usage: gradfold COMMAND [OPTION]... [ARGUMENT]...
 Starts elastic workers. To show, export or delete a job, use gradfoldctl.
 
 Commands:
-  worker       run a script with transformers' Trainer as elastic workers
-  line         print the line that adds a machine to a job
-  token        print a line for a machine that shall only work
+  worker        run a training script as elastic workers, one for each GPU
+  join-command  print the command that adds another machine to a job
+  token         print a join command for a machine that runs no server
 
 `gradfold help worker` lists the options."""
 
-_COMMANDS = ("worker", "line", "token")
+_COMMANDS = ("worker", "join-command", "token")
 
 # Terminals, users and schedulers send these signals, and each kills a process without a handler.
 _ENDING_SIGNALS = (
@@ -46,7 +46,7 @@ def _interrupt(number: int, _: object) -> None:
 def _run_command(name: str, arguments: list[str]) -> int:
     try:
         from gradfold import errors
-        from gradfold._cli import line, worker
+        from gradfold._cli import join_command, worker
     except ImportError as error:
         sys.exit(
             f"gradfold {name}: cannot load the package gradfold in '{sys.executable}': {error}. "
@@ -59,7 +59,11 @@ def _run_command(name: str, arguments: list[str]) -> int:
     for number in _ENDING_SIGNALS:
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, _interrupt)
-    commands = {"worker": worker.main, "line": line.print_line, "token": line.print_token}
+    commands = {
+        "worker": worker.main,
+        "join-command": join_command.print_join_command,
+        "token": join_command.print_token,
+    }
     try:
         return commands[name](arguments)
     except Terminated:

@@ -31,7 +31,7 @@ def take_from_environment() -> str | None:
     if secret and (len(secret) < _CHARACTERS_MIN or not secret.isprintable()):
         raise CommandError(
             f"cannot use {env.SECRET}: it needs at least {_CHARACTERS_MIN} printable characters. "
-            "Paste the whole line, or make a secret with `openssl rand -hex 32`",
+            "Copy the whole join command, or make a secret with `openssl rand -hex 32`",
             ExitStatus.USAGE,
         )
     return secret or None
@@ -65,7 +65,7 @@ def check_is_not_replaced(directory: Path, secret: str) -> None:
     if is_other and hash_with(secret, "history") in _history(directory):
         raise CommandError(
             f"cannot use this {env.SECRET}: the job on this machine has got a newer secret since. "
-            "Use the newer join command, which `gradfold line` prints. If the newer secret was a "
+            "Use the newer join command, which `gradfold join-command` prints. If the newer secret was a "
             f"mistake, remove '{directory / _FILE}'"
         )
 

@@ -1,7 +1,7 @@
 """This machine among the machines of its job. include/gradfold/member.h makes the decisions.
 
 A thread polls the library for as long as the command runs. It keeps the known members on the disk,
-for the next start and for `gradfold line`, and tells the user who comes and goes.
+for the next start and for `gradfold join-command`, and tells the user who comes and goes.
 """
 
 import dataclasses
@@ -158,13 +158,14 @@ class Member(Presence):
         self._address_check_time = time.monotonic() + _ADDRESS_CHECK_SECONDS
         self._has_warned_of_disk = False
         self._stages: dict[str, int] = {}
+        self._has_logged_members = not named_members
         self._has_result = False
         self._wait_reason = self._logged_wait_reason = ""
         self._wait_reason_time = time.monotonic()
         self._quiet_time = time.monotonic() + (_FOLDER_SECONDS if arguments["folder"] else 0)
         self._has_joined = threading.Event()
         self._may_start = threading.Event()
-        record.save(directory)  # for `gradfold line`
+        record.save(directory)  # for `gradfold join-command`
         self._saved = record
         known = [_info_of(other) for other in record.others]
         super().__init__(
@@ -337,12 +338,15 @@ class Member(Presence):
         for other in others:
             address = to_str(other.address)
             self._stages[address] = max(other.stage, self._stages.get(address, other.stage))
+        # The machines that a joining one finds at first were there before it.
+        arrival = "has joined" if self._has_logged_members else "is a member of the job"
+        self._has_logged_members = True
         has_lost_one = False
         for address, stage in self._stages.items():
             has_worked = before.get(address, lib.GF_STAGE_ABSENT) >= lib.GF_STAGE_JOINED
             works = stage >= lib.GF_STAGE_JOINED
             if works and not has_worked:
-                logger.info("the machine at %s has joined", address)
+                logger.info("the machine at %s %s", address, arrival)
             elif has_worked and stage in (lib.GF_STAGE_LEAVING, lib.GF_STAGE_LEFT):
                 logger.info("the machine at %s has left", address)
             elif has_worked and not works:
@@ -350,8 +354,8 @@ class Member(Presence):
                 has_lost_one = True
         if has_lost_one and max(self._stages.values()) < lib.GF_STAGE_JOINED:
             logger.warning(
-                "this machine is alone now. It trains on, and meets the others when they answer "
-                "again. If they train, too, the state with more steps is then used"
+                "this machine is alone now. It continues training, and rejoins the others when "
+                "they answer again. If they have also continued, the state with more steps is used"
             )
 
 

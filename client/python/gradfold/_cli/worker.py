@@ -32,7 +32,7 @@ import _gradfold_startup
 from _gradfold_startup import worker_command
 from _gradfold_startup.worker_command import Report
 from gradfold import errors
-from gradfold._cli import job_directory, job_secret, leftovers, line, own_address
+from gradfold._cli import job_directory, job_secret, join_command, leftovers, own_address
 from gradfold._cli.arguments import Parser, add_job_option
 from gradfold._cli.errors import CommandError, ExitStatus
 from gradfold._cli.job_directory import JobDirectory
@@ -123,10 +123,11 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         prog="gradfold worker",
         usage="%(prog)s [OPTION]... COMMAND [ARGUMENT]...",
         allow_abbrev=False,
-        description="Runs a command that trains with transformers' Trainer or TRL on one GPU, once "
-        "for each GPU of this machine. All workers of a job, on any machines, share the batches of "
-        "each step. Kill any of them, or add others. The exit status is 0 only if the job has "
-        "finished, and 143 after SIGTERM. The command may also have an elastic loop of its own.",
+        description="Runs a training script once for each GPU of this machine. The script must use "
+        "the Trainer of transformers, gradfold.torch.Steps, or an elastic loop. All workers of a "
+        "job, on any number of machines, share the batches of each step, and you can kill or add "
+        "workers at any time. The exit status is 0 only if the job has finished, and 143 after "
+        "SIGTERM.",
     )
     add_job_option(parser)
     parser.add_argument(
@@ -140,20 +141,20 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         "--listen",
         metavar="ADDRESS",
         help="run a server for all machines of the job at this address, such as 0.0.0.0:7433, and "
-        "print the line for further machines [default: only this machine]",
+        "print the join command for other machines [default: no other machine can join]",
     )
     parser.add_argument(
         "--public-address",
         type=_public_address,
         metavar="HOST:PORT",
-        help="where other machines reach the port of --listen, as with a mapped port of a rented "
-        "container [default: this machine's address on the route to the others]",
+        help="the address at which other machines reach the --listen port, for example the mapped "
+        "port of a rented container [default: this machine's address on the route to the others]",
     )
     parser.add_argument(
         "--continue-alone",
         action="store_true",
-        help="continue from this machine's state, although none of the machines of its last step "
-        "answers. Use it only if they are lost",
+        help="resume from this machine's state without waiting for the other members of its last "
+        "step. Use it only if those machines are permanently lost",
     )
     parser.add_argument(
         "--state-dir",
@@ -174,7 +175,8 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         "--checkpoint-every",
         type=_count,
         metavar="STEPS",
-        help="steps from one checkpoint to the next [default: by time, a twentieth of it]",
+        help="number of steps between checkpoints [default: as many as keep saving at about a "
+        "twentieth of the time]",
     )
     parser.add_argument(
         "--rounding",
@@ -189,8 +191,8 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         default=os.environ.get(env.MICROBATCHES) or None,
         type=_count,
         metavar="N",
-        help="parts into which a Trainer's step is divided. A worker adds the batches of a part on "
-        "its GPU, and pushes once [default: at most 16; with --local-steps: 4] "
+        help="number of parts into which a Trainer's step is divided. A worker accumulates the "
+        "batches of a part on its GPU, and pushes their sum once [default: at most 16; with --local-steps: 4] "
         f"[environment: {env.MICROBATCHES}]",
     )
     parser.add_argument(
@@ -198,8 +200,8 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         default=os.environ.get(env.LOCAL_STEPS) or None,
         type=_count,
         metavar="H",
-        help="make one exchange for H steps of a Trainer, for slow links. That changes the "
-        f"training [default: 1] [environment: {env.LOCAL_STEPS}]",
+        help="exchange updates only once in H steps of a Trainer, for slow links. This changes "
+        f"the result of the training [default: 1] [environment: {env.LOCAL_STEPS}]",
     )
     parser.add_argument(
         "--non-finite",
@@ -342,8 +344,8 @@ def _warn_of_workers_without_job(workers: list[Worker], presence: Presence) -> N
         if not worker.may_have_joined(presence):
             logger.warning(
                 "%s has not joined the job yet. That is fine if it still loads its model or data. "
-                "But a script that calls no train() of transformers' Trainer, and has no "
-                "ElasticLoop, trains alone",
+                "But a script that uses neither transformers' Trainer, nor Steps, nor an "
+                "ElasticLoop trains without the other workers",
                 worker.name,
             )
 
@@ -402,7 +404,7 @@ def _forget_credentials() -> None:
 def _run_without_server(args: argparse.Namespace, secret: str | None) -> int:
     os.environ[env.SERVER] = args.server
     with contextlib.ExitStack() as cleanup:
-        if secret:  # a pasted line from which --listen was removed
+        if secret:  # a join command from which --listen was removed
             _forget_credentials()
             with job_secret.temporary_identity(secret, args.job) as identity:
                 cleanup.enter_context(_token_for_workers(identity, args.job, "worker"))
@@ -473,7 +475,7 @@ def _open_member(
     record = Record.load(directory.path)
     if server.is_own or not record.address:  # else the command that has started it has decided
         _note_address(args, server.listen_address, record)
-        record.listen = line.listen_for_others(args.listen or "", server.listen_address)
+        record.listen = join_command.listen_for_others(args.listen or "", server.listen_address)
         record.words = _words_for_others(args)
     run = record.run
     if not run and not args.checkpoint_dir and os.environ[env.CHECKPOINT_DIR]:
@@ -543,7 +545,7 @@ class _JoinCommandOffer:
         elif record.has_address:
             logger.info("this machine's address is now %s", record.address)
         self._offered = record.address, record.has_address
-        line.announce(self._args.job, record, self._secret)
+        join_command.announce(self._args.job, record, self._secret)
 
 
 def _train_with_server(
@@ -606,9 +608,8 @@ def _run_with_server(args: argparse.Namespace, given_secret: str | None) -> int:
     listen = args.listen and own_address.usable_listen_option(args.listen)
     server = JobServer(directory, args.job, given_secret, listen)
     action = "started a server" if server.is_own else "using the running server"
-    logger.info(
-        "%s at %s, which keeps the job in %s", action, server.local_address, directory.server_path
-    )
+    address = server.listen_address or server.local_address
+    logger.info("%s at %s, which keeps the job in %s", action, address, directory.server_path)
     logger.info("to see the progress: gradfoldctl status --admin %s", server.admin_address)
     presence: Presence
     if server.listen_address:

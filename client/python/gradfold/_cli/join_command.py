@@ -1,4 +1,4 @@
-"""The lines that add a machine to a job, and the commands `gradfold line` and `gradfold token`."""
+"""The commands that add a machine to a job: `gradfold join-command` and `gradfold token`."""
 
 import argparse
 import ipaddress
@@ -31,17 +31,19 @@ def listen_for_others(listen: str, listen_address: str) -> str:
     """
     host, port = addresses.split(listen_address)
     numeric = ipaddress.ip_address(host)
-    if numeric.is_loopback:  # the line is then for this machine, whose port is taken
+    if numeric.is_loopback:  # the command is then for this machine, whose port is taken
         return addresses.joined(host, 0)
     any_host = "::" if numeric.version == 6 else "0.0.0.0"
     return addresses.joined(any_host, 0 if listen.endswith(":0") else port)
 
 
 def for_member(job: str, record: Record, secret: str) -> str:
-    return _line(job, record, f"{env.SECRET}={shlex.quote(secret)}", ["--listen", record.listen])
+    return _command_text(
+        job, record, f"{env.SECRET}={shlex.quote(secret)}", ["--listen", record.listen]
+    )
 
 
-def _line(job: str, record: Record, credential: str, options: list[str]) -> str:
+def _command_text(job: str, record: Record, credential: str, options: list[str]) -> str:
     if not record.present_addresses():
         raise CommandError(f"cannot print a join command: {_NO_ADDRESS}")
     servers = shlex.quote(",".join(record.present_addresses()))
@@ -55,9 +57,13 @@ def announce(job: str, record: Record, secret: str) -> None:
         logger.warning("other machines cannot connect to this one: %s", _NO_ADDRESS)
         return
     if not sys.stderr.isatty():
-        logger.info("to add a machine, run `gradfold line --job %s` here, and paste its line", job)
+        logger.info(
+            "to add a machine, run `gradfold join-command --job %s` here, and then run the printed "
+            "command on that machine",
+            job,
+        )
         return
-    logger.info("to add a machine, run this line there. Keep it secret:")
+    logger.info("to add a machine, run this join command on it. Keep the command secret:")
     print("   ", for_member(job, record, secret), file=sys.stderr, flush=True)
 
 
@@ -73,7 +79,7 @@ def _parser(name: str, description: str) -> Parser:
         "--state-dir",
         type=Path,
         metavar="DIR",
-        help="as for `gradfold worker` [default: that of the job's last server on this machine]",
+        help="the --state-dir of `gradfold worker` [default: the one that the job used last]",
     )
     return parser
 
@@ -93,23 +99,23 @@ def _find_job(parser: Parser, args: argparse.Namespace) -> tuple[Record, str]:
     return record, secret
 
 
-def print_line(argv: Sequence[str]) -> int:
+def print_join_command(argv: Sequence[str]) -> int:
     parser = _parser(
-        "line",
-        "Prints the line that adds a machine to a job, with the present members. The line has the "
-        "job's secret, so the new machine runs a server, too.",
+        "join-command",
+        "Prints the command that adds another machine to a job. It contains the addresses of the "
+        "current members and the job's secret, so the new machine also runs a server.",
     )
     parser.add_argument(
         "--show-secret",
         action="store_true",
-        help="print the line although the output is no terminal, as for a pipe to ssh",
+        help="print the command even if the output is not a terminal, as in a pipe to ssh",
     )
     args = parser.parse_args(argv)
     record, secret = _find_job(parser, args)
     if not sys.stdout.isatty() and not args.show_secret:
         raise CommandError(
-            "cannot print the line: it has the job's secret, and the output is no terminal. If "
-            "nobody else reads the output, add --show-secret",
+            "cannot print the join command: it contains the job's secret, and the output is not a "
+            "terminal. If nobody else can read the output, add --show-secret",
             ExitStatus.USAGE,
         )
     print(for_member(args.job, record, secret))
@@ -119,9 +125,9 @@ def print_line(argv: Sequence[str]) -> int:
 def print_token(argv: Sequence[str]) -> int:
     parser = _parser(
         "token",
-        "Prints a line for a machine that shall only work. The line has a token instead of the "
-        "job's secret, so that machine runs no server, and cannot add other machines for longer "
-        "than the token lasts.",
+        "Prints a join command for a machine that only computes gradients. The command contains a "
+        "token instead of the job's secret, so that machine runs no server, and its access ends "
+        "when the token expires.",
     )
     parser.add_argument(
         "-f",
@@ -129,12 +135,16 @@ def print_token(argv: Sequence[str]) -> int:
         dest="time",
         default="30d",
         metavar="TIME",
-        help="the token ends after this time, such as 12h or 7d [default: 30d]",
+        help="the token expires after this time, such as 12h or 7d [default: 30d]",
     )
     parser.add_argument("-q", "--quiet", action="store_true", help="print only the token")
     args = parser.parse_args(argv)
     record, secret = _find_job(parser, args)
     with job_secret.temporary_identity(secret, args.job) as identity:
         token = job_secret.new_token(identity, args.job, f"--for={args.time}")
-    print(token if args.quiet else _line(args.job, record, f"{env.TOKEN}={shlex.quote(token)}", []))
+    print(
+        token
+        if args.quiet
+        else _command_text(args.job, record, f"{env.TOKEN}={shlex.quote(token)}", [])
+    )
     return 0
