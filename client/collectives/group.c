@@ -40,7 +40,7 @@ static gf_code group_check(const gf_comm_options *options, gf_error *error)
     return GF_OK;
 }
 
-static void group_add(struct comm_group *group, uint32_t rank, const gf_comm_member *given)
+static void group_add(struct comm_group *group, uint32_t rank, const gf_comm_rank *given)
 {
     struct group_member *member = &group->members[rank];
     *member = (struct group_member){.id = given->id, .machine = given->machine};
@@ -68,8 +68,8 @@ gf_code group_init(struct comm_group *group, const gf_comm_options *options, gf_
     if (group->members == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for the ranks");
     for (uint32_t rank = 0; rank < group->size; rank++) {
-        const gf_comm_member alone = {.machine = rank, .id = rank};
-        group_add(group, rank, options->members != NULL ? &options->members[rank] : &alone);
+        const gf_comm_rank alone = {.machine = rank, .id = rank};
+        group_add(group, rank, options->ranks != NULL ? &options->ranks[rank] : &alone);
     }
     for (uint32_t rank = 0; rank < group->size; rank++)
         group->local_size += group_is_local(group, rank);

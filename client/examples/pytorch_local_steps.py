@@ -14,7 +14,7 @@ from torch import nn
 import gradfold
 from gradfold.local_steps import LocalSteps
 
-REPLICAS, LOCAL_STEPS, ROUNDS = 4, 8, 20
+REPLICAS, LOCAL_STEPS, OUTER_STEPS = 4, 8, 20
 BATCH_SIZE = 16
 
 
@@ -23,13 +23,13 @@ def main() -> None:
     training, test = load_digits()
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Dropout(0.1), nn.Linear(64, 10))
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
-    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, ROUNDS * LOCAL_STEPS)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, OUTER_STEPS * LOCAL_STEPS)
 
     job = os.environ.get("GRADFOLD_JOB", "pytorch-local-steps")
     local = LocalSteps(optimizer, scheduler)
     state = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "local": local}
     loop = gradfold.ElasticLoop(None, job, state, local.like, REPLICAS, local_steps=LOCAL_STEPS)
-    for number in loop.steps(ROUNDS):
+    for number in loop.steps(OUTER_STEPS):
         for index in loop.microbatches():
             with local.replica() as replica:
                 for step in range(number * LOCAL_STEPS, (number + 1) * LOCAL_STEPS):

@@ -7,7 +7,7 @@
 /* From the measurements in docs/slow-links.md. */
 #define ROUNDED_SHARE       0.25
 #define ROUNDING_S_FOR_BYTE 2e-9
-#define EXCHANGE_SHARE_MAX  0.25 /* of a round's computing; further local steps gain little */
+#define EXCHANGE_SHARE_MAX  0.25 /* of the computing; further local steps gain little */
 
 enum {
     ROUNDED_BYTES_MIN = 64 << 10, /* a smaller exchange takes its time for round trips */
@@ -15,7 +15,7 @@ enum {
     USUAL_REPLICAS = 4,           /* of a Trainer with local steps */
     LOCAL_STEPS_MIN = 8,
     LOCAL_STEPS_MAX = 32, /* more cost too much loss */
-    ROUNDS_MIN = 30       /* docs/slow-links.md recommends so many */
+    OUTER_STEPS_MIN = 30  /* docs/slow-links.md recommends so many */
 };
 
 static double larger_of(double a, double b)
@@ -54,14 +54,14 @@ static double step_with_microbatches_s(const struct step_costs *costs, uint32_t 
            for_share(costs, microbatches, costs->adding_s);
 }
 
-/* The most local steps with which the training surely has enough rounds. */
+/* The most local steps with which the training surely has enough outer steps. */
 static double most_local_steps(const struct step_costs *costs)
 {
-    /* A Trainer that reads a stream plans a round for each step, so that plan is too large. */
+    /* A Trainer that reads a stream plans an outer step for each step, which is too many. */
     const double steps = costs->local_steps > 1
                              ? (double)costs->steps_done * costs->local_steps
                              : larger_of((double)costs->planned_steps, (double)costs->steps_done);
-    return steps / ROUNDS_MIN < LOCAL_STEPS_MAX ? steps / ROUNDS_MIN : LOCAL_STEPS_MAX;
+    return steps / OUTER_STEPS_MIN < LOCAL_STEPS_MAX ? steps / OUTER_STEPS_MIN : LOCAL_STEPS_MAX;
 }
 
 /* Sets *local_steps to the fewest that make the exchange small. */

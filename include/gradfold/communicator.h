@@ -49,16 +49,16 @@ typedef struct gf_comm gf_comm;
 typedef struct gf_comm_server {
     const char *address; /* address of one server, copied; may differ between ranks */
     const char *token;   /* copied; NULL: as for the main server */
-    uint32_t machine;    /* the server's machine, as in gf_comm_member; or GF_NO_MACHINE */
+    uint32_t machine;    /* the server's machine, as in gf_comm_rank; or GF_NO_MACHINE */
 } gf_comm_server;
 
-typedef struct gf_comm_member {
+typedef struct gf_comm_rank {
     /* Ranks with equal numbers meet through shared memory, and their first one talks to the
      * servers. They need the same user and the same network namespace. */
     uint32_t machine;
     uint32_t id;      /* the rank's number in messages, and towards the parent */
     const char *host; /* host name for messages, copied; NULL: none */
-} gf_comm_member;
+} gf_comm_rank;
 
 typedef struct gf_comm_options {
     size_t size; /* sizeof(gf_comm_options) */
@@ -72,7 +72,7 @@ typedef struct gf_comm_options {
     const char *name;
     uint32_t rank;
     uint32_t world_size;
-    const gf_comm_member *members; /* one for each rank, copied; NULL: each is a machine */
+    const gf_comm_rank *ranks;     /* one for each rank, copied; NULL: each is a machine */
     const gf_comm_server *servers; /* copied; NULL: those of `address` */
     size_t n_servers;              /* number of servers, at most 128 */
     /* The name of a communicator with these and more ranks, copied; NULL: none. A rank that has

@@ -220,18 +220,18 @@ class Training:
     def run_local(self, local_steps, make_local):
         """`make_local` is the class LocalSteps of the version that is measured."""
         local = make_local(self._optimizer, self._scheduler)
-        rounds = self._batches.split(local_steps)
+        outer_steps = self._batches.split(local_steps)
         state = {"weights": self.weights, "local": local}
         state |= {"optimizer": self._optimizer, "scheduler": self._scheduler}
         with gradfold.testing.server() as server, gradfold.connect(server.address) as client:
             loop = gradfold.ElasticLoop(client, "job", state, local.like, REPLICAS, rounding="fine")
-            for number in loop.steps(len(rounds)):
+            for number in loop.steps(len(outer_steps)):
                 for index in loop.microbatches():
                     with local.replica() as replica:
-                        for batch in rounds[number]:
+                        for batch in outer_steps[number]:
                             self._compute_gradients(batch.chunk(REPLICAS)[index])
                             replica.step()
                     loop.push(index, replica.result)
-                local.update(loop.mean(), len(rounds[number]))
-                self._note_loss(number * local_steps + len(rounds[number]))
+                local.update(loop.mean(), len(outer_steps[number]))
+                self._note_loss(number * local_steps + len(outer_steps[number]))
             loop.close()

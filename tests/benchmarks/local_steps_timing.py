@@ -84,8 +84,10 @@ def measure(setting, local_steps, baseline, model, logs):
             for machine in machines:
                 assert not machine.has_ended(), f"the command has ended: see {machine.log}"
         reports = sorted(report for machine in machines for report in machine.step_times())
-        round_reports = [(step, end) for step, end in reports if step % local_steps == 0]
-        ends = dict(reversed(round_reports))  # of the first machine that has finished the round
+        outer_step_reports = [(step, end) for step, end in reports if step % local_steps == 0]
+        ends = dict(
+            reversed(outer_step_reports)
+        )  # of the first machine that has finished the outer step
         outputs = "".join(machine.output() for machine in machines)
         save_status(machines[0])
         return {

@@ -1,4 +1,4 @@
-"""Machines on which a user runs `gradfold worker --listen`, and runs the join commands that it prints.
+"""Machines on which a user runs `gradfold worker --listen`, and the join commands it prints.
 
 The machines are those of network.py, and the folder of each is its disk. A router connects them.
 It drops what it cannot deliver, so a lost machine causes timeouts and no errors, as on the

@@ -29,7 +29,7 @@ from gradfold._version import VERSION as __version__
 if TYPE_CHECKING:
     from gradfold import testing as testing
     from gradfold._client.client import Client, ServerInfo, connect, narrow
-    from gradfold._client.communicator import Collective, Communicator, Member, ShardServer
+    from gradfold._client.communicator import Collective, Communicator, Rank, ShardServer
     from gradfold._client.job import Job, Node, Part, Round
     from gradfold._client.operation import Operation, wait_any
     from gradfold._client.quantization import Quantized, dequantize, quantize
@@ -85,7 +85,7 @@ __all__ = [
     "InvalidArgument",
     "Job",
     "Malformed",
-    "Member",
+    "Rank",
     "NoMemory",
     "LoopInfo",
     "Node",

@@ -1,12 +1,12 @@
 """Local steps for an elastic loop in PyTorch: one exchange for several steps of Adam.
 
 This is DiLoCo (Douillard et al., arXiv 2311.08105) with virtual replicas. A replica is a
-micro-batch, and a step of the loop is a round. No state belongs to a machine, so the result has the
-same bits for any workers and faults. docs/slow-links.md says when it pays.
+micro-batch, and a step of the loop is an outer step. No state belongs to a machine, so the result
+has the same bits for any workers and faults. docs/slow-links.md says when it pays.
 
 1. A replica begins with the shared weights, and makes some steps of Adam on its own data.
 2. A replica has no momentum, so the script's beta1 is not used. A first moment that restarted in
-   each round would give the first of 8 batches 14 times the weight of the last.
+   each outer step would give the first of 8 batches 14 times the weight of the last.
 3. The second moment of a matrix begins as the product of its means of rows and columns, as in
    Adafactor (Shazeer and Stern, arXiv 1804.04235). Only those means travel.
 4. All workers apply the replicas' mean change with Nesterov's momentum, which takes the place of
@@ -23,12 +23,12 @@ from typing import Any
 
 import torch
 
-from gradfold._elastic import local_rounds
+from gradfold._elastic import outer_step_limits
 from gradfold._torch_utils import optimizers
 
 __all__ = ["LocalSteps", "Replica"]
 
-_OUTER_MOMENTUM = 2 / 3  # 0.5 learns less from scratch, and 0.75 learns less in few rounds
+_OUTER_MOMENTUM = 2 / 3  # 0.5 learns less from scratch, and 0.75 learns less in few outer steps
 # The outer momentum triples each change, and a quarter of the batch halves Adam's mean step. So
 # with this share of the learning rate, four replicas move about as far as the plain script.
 _RATE_SHARE = 0.7
@@ -143,7 +143,7 @@ class _LocalWeight:
 
 
 class Replica:
-    """One replica in one round. `LocalSteps.replica()` makes it.
+    """One replica in one outer step. `LocalSteps.replica()` makes it.
 
     Attributes:
         steps: The number of steps with a gradient that it has made.
@@ -186,19 +186,19 @@ class LocalSteps:
         local = LocalSteps(optimizer, scheduler)
         state = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "local": local}
         loop = gradfold.ElasticLoop(None, "job", state, local.like, 4, local_steps=8)
-        for round in loop.steps(100):
+        for number in loop.steps(100):
             for index in loop.microbatches():
                 with local.replica() as replica:
                     for step in range(8):
-                        loss_of(model, batch(round * 8 + step, index)).backward()
+                        loss_of(model, batch(number * 8 + step, index)).backward()
                         replica.step()
                 loop.push(index, replica.result)
             local.update(loop.mean(), steps=8)
 
-    Local steps change the training, so compare the loss, and give it at least 30 rounds. A step may
-    change nothing but the optimizer's weights: no running statistics of BatchNorm, and no scale of
-    a GradScaler. A worker needs memory for one more copy of the trained weights than with plain
-    Adam. With weights of 16 bits, it keeps one copy in 16 bits and three in float32.
+    Local steps change the training, so compare the loss, and give it at least 30 outer steps. A
+    step may change nothing but the optimizer's weights: no running statistics of BatchNorm, and no
+    scale of a GradScaler. A worker needs memory for one more copy of the trained weights than with
+    plain Adam. With weights of 16 bits, it keeps one copy in 16 bits and three in float32.
 
     Args:
         optimizer: A `torch.optim.Adam` or `AdamW`. Only its weights and options are used, and
@@ -228,7 +228,7 @@ class LocalSteps:
 
     def state_dict(self) -> dict[str, Any]:
         return {
-            "rule": local_rounds.RULE,
+            "rule": outer_step_limits.RULE,
             "steps": self._steps,
             "velocities": self._velocities,
             "second_moments": self._second_moments,
@@ -236,7 +236,7 @@ class LocalSteps:
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Raises ValueError if the training was begun with different arithmetic."""
-        if saved.get("rule") != local_rounds.RULE:
+        if saved.get("rule") != outer_step_limits.RULE:
             raise ValueError(
                 "cannot continue these local steps: a version of gradfold with a different rule "
                 "has begun them. Finish the job with that version, or begin a new job"
@@ -271,11 +271,11 @@ class LocalSteps:
 
     @torch.no_grad()
     def update(self, mean: Mapping[str, Any], steps: int, *, step_scheduler: bool = True) -> None:
-        """Ends a round on each worker.
+        """Ends an outer step on each worker.
 
         Args:
             mean: The mean of the replicas' results, from `loop.mean()`.
-            steps: The number of local steps in this round.
+            steps: The number of local steps in this outer step.
             step_scheduler: False if the caller moves the scheduler on by these steps.
         """
         for weight, velocity, change in zip(self._weights, self._velocities, mean["changes"]):

@@ -83,11 +83,11 @@ static void *run_rank(void *data)
     const struct rank_thread *me = data;
     struct trial *trial = me->trial;
     gf_error *error = &trial->errors[me->rank];
-    gf_comm_member members[RANKS];
+    gf_comm_rank ranks[RANKS];
     gf_comm_server shards[SERVERS];
     gf_comm *comm = NULL;
     for (uint32_t i = 0; i < RANKS; i++)
-        members[i] = (gf_comm_member){.machine = trial->machines[i], .id = i};
+        ranks[i] = (gf_comm_rank){.machine = trial->machines[i], .id = i};
     for (uint32_t i = 0; i < SERVERS; i++)
         shards[i] = (gf_comm_server){trial->addresses[i] ? trial->addresses[i] : servers[i].address,
                                      NULL, i};
@@ -97,7 +97,7 @@ static void *run_rank(void *data)
                                      .name = "all",
                                      .rank = me->rank,
                                      .world_size = RANKS,
-                                     .members = members,
+                                     .ranks = ranks,
                                      .servers = shards,
                                      .n_servers = SERVERS,
                                      .connections = (uint32_t)(trial->seed % 2 * 3),

@@ -153,7 +153,7 @@ class ElasticStatus(Case):
             self.assertEqual({setting: int(gain) for setting, gain in gains}, expected)
 
     def test_one_short_step_does_not_make_one_machine_look_faster(self):
-        """With local steps, the last round of an epoch is short."""
+        """With local steps, the last outer step of an epoch is short."""
         training = self.start(microbatches=4)
         training.train(2)
         self.until_status("no workers for ")

@@ -135,11 +135,11 @@ def shared_mappings():
 
 
 def test_a_child_has_no_shared_memory_of_a_communicator(address, name):
-    members = [gradfold.Member(machine, rank) for rank, machine in enumerate([0, 0, 1])]
+    ranks = [gradfold.Rank(machine, rank) for rank, machine in enumerate([0, 0, 1])]
     with contextlib.ExitStack() as stack:
         communicators = [
             stack.enter_context(
-                gradfold.Communicator(name, "all", rank, 3, address=address, members=members)
+                gradfold.Communicator(name, "all", rank, 3, address=address, ranks=ranks)
             )
             for rank in range(3)
         ]

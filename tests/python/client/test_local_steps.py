@@ -11,7 +11,7 @@ torch = pytest.importorskip("torch", minversion="2.9")
 local_steps = pytest.importorskip("gradfold.local_steps")
 
 SHAPES = [(3, 4), (5,), (2, 3, 2), ()]
-REPLICAS, STEPS, ROUNDS = 2, 3, 3
+REPLICAS, STEPS, OUTER_STEPS = 2, 3, 3
 BETAS, DECAY, EPS = (0.8, 0.95), 0.1, 1e-8
 MOMENTUM, RATE_SHARE = 2 / 3, 0.7
 
@@ -35,7 +35,7 @@ def factored(moment):
 
 def oracle(weight, is_decoupled):
     velocity, second = np.zeros_like(weight), np.zeros_like(weight)
-    for first_step in range(0, ROUNDS * STEPS, STEPS):
+    for first_step in range(0, OUTER_STEPS * STEPS, STEPS):
         changes, seconds = [], []
         for replica in range(REPLICAS):
             own, own_second = weight, second
@@ -65,7 +65,7 @@ def mean_of(trees):
 
 
 @pytest.mark.parametrize("kind", [torch.optim.Adam, torch.optim.AdamW])
-def test_rounds_agree_with_adam_written_out(kind):
+def test_outer_steps_agree_with_adam_written_out(kind):
     starts = [np.random.default_rng(len(shape)).standard_normal(shape) for shape in SHAPES]
     weights = [torch.tensor(start, requires_grad=True) for start in starts]
     frozen = torch.ones(2)
@@ -73,7 +73,7 @@ def test_rounds_agree_with_adam_written_out(kind):
     optimizer = kind(groups, 1.0, BETAS, EPS, DECAY)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, rate_of)
     local = local_steps.LocalSteps(optimizer, scheduler)
-    for first_step in range(0, ROUNDS * STEPS, STEPS):
+    for first_step in range(0, OUTER_STEPS * STEPS, STEPS):
         results = []
         for index in range(REPLICAS):
             with local.replica() as replica:
@@ -158,11 +158,11 @@ def test_a_job_of_the_earlier_rule_is_refused(client, name):
         gradfold.ElasticLoop(client, name, {"w": weight}, weight, 1, local_steps=8)
 
 
-@pytest.mark.parametrize("rounds, warnings", [(7, 1), (8, 0)])
-def test_a_loop_of_few_rounds_gets_a_warning(client, name, caplog, rounds, warnings):
+@pytest.mark.parametrize("outer_steps, warnings", [(7, 1), (8, 0)])
+def test_a_loop_of_few_outer_steps_gets_a_warning(client, name, caplog, outer_steps, warnings):
     weight = np.zeros(1, "f4")
     loop = gradfold.ElasticLoop(client, name, {"w": weight}, weight, 1, local_steps=16)
-    next(loop.steps(rounds))
+    next(loop.steps(outer_steps))
     assert caplog.text.count("Use at most 14 local steps") == warnings
 
 

@@ -16,8 +16,8 @@ torch = pytest.importorskip("torch")
 scripts = pytest.importorskip("elastic_batch_trainings")
 elastic_trainings = pytest.importorskip("elastic_trainings")
 
-# An epoch has rounds of 4 and 2 steps, and its last step has only one batch.
-ROUNDS = {"local_steps": 4, "microbatches": 3}
+# An epoch has outer steps of 4 and 2 steps, and its last step has only one batch.
+OUTER_STEPS = {"local_steps": 4, "microbatches": 3}
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ def steps_with(key, result):
 
 
 def test_local_steps_keep_the_data_and_the_schedule_and_delay_the_callbacks(training, client, name):
-    plain, alone = plain_and_alone(training, name, elastic=ROUNDS)
+    plain, alone = plain_and_alone(training, name, elastic=OUTER_STEPS)
     assert gradfold.read_checkpoint(client, f"{name}-alone").step == 6
     assert alone["output"][0] == plain["output"][0] == 18
     assert steps_with("loss", plain) == [3, 6, 9, 12, 15, 18]
@@ -81,7 +81,7 @@ def test_local_steps_have_the_same_bits_after_any_faults(training, tmp_path, nam
     (tmp_path / "folder").mkdir()
     (tmp_path / "folder/mark").touch()
     variables = {"GRADFOLD_ROUNDING": "fine", "GRADFOLD_CHECKPOINT_DIR": str(tmp_path / "folder")}
-    options = options | {"elastic": ROUNDS, "variables": variables}
+    options = options | {"elastic": OUTER_STEPS, "variables": variables}
     alone, many = training(f"{name}-alone", **options).start("A"), training(name, **options)
     many.go_to(4)
     many.start("A").go_to(4, "A")
@@ -100,7 +100,7 @@ def test_local_steps_have_the_same_bits_after_any_faults(training, tmp_path, nam
     "options, text",
     [
         ({"optim": "adafactor"}, "transformers.optimization.Adafactor. Use torch.optim.Adam"),
-        ({"max_steps": 11}, "11 steps are fewer than 3 rounds of 4"),
+        ({"max_steps": 11}, "11 steps are fewer than 3 outer steps of 4"),
         ({"gradient_accumulation_steps": 4}, "3 replicas cannot have equal shares"),
         ({"flaw": "a callback for gradients"}, "_Gradients.on_pre_optimizer_step()"),
         ({"flaw": "a callback for the rate"}, "sets the learning rate in on_step_begin()"),
@@ -112,44 +112,46 @@ def test_local_steps_have_the_same_bits_after_any_faults(training, tmp_path, nam
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_what_local_steps_cannot_serve_is_refused(training, name, options, text):
-    assert text in training(name, elastic=ROUNDS, **options).start("A").refusal("A")
+    assert text in training(name, elastic=OUTER_STEPS, **options).start("A").refusal("A")
 
 
-def test_requests_of_callbacks_take_effect_at_the_end_of_their_round(training, name):
+def test_requests_of_callbacks_take_effect_at_the_end_of_their_outer_step(training, name):
     options = {"flaw": "a callback for chosen steps", "logging_steps": 100, "eval_steps": 100}
     options |= {"save_strategy": "steps", "save_steps": 5}
-    alone = training(name, elastic=ROUNDS, **options).start("A")
+    alone = training(name, elastic=OUTER_STEPS, **options).start("A")
     result = alone.result("A")
     assert steps_with("eval_loss", result) == [4]
     assert steps_with("loss", result) == [10]
     assert result["output"][0] == 16
     log = (alone.folder / "A.log").read_text("utf-8")
-    assert log.count("fewer than 8 rounds of 4 local steps") == 1
+    assert log.count("fewer than 8 outer steps of 4 local steps") == 1
 
 
 @pytest.mark.parametrize("flaw", ["a request before an event", "a request after a copy"])
 def test_no_callback_erases_a_request_that_waits(training, name, flaw):
     options = {"flaw": flaw, "max_steps": 12, "save_strategy": "no"}
-    alone = training(name, elastic=ROUNDS, **options).start("A")
+    alone = training(name, elastic=OUTER_STEPS, **options).start("A")
     alone.result("A")
     assert [path.name for path in (alone.folder / "A").glob("checkpoint-*")] == ["checkpoint-10"]
 
 
 def test_a_new_job_from_the_last_checkpoint_makes_no_further_step(training, name):
-    first = training(name, max_steps=13, elastic=ROUNDS).start("A")
+    first = training(name, max_steps=13, elastic=OUTER_STEPS).start("A")
     first.result("A")
-    options = {"max_steps": 13, "elastic": ROUNDS, "directory": str(first.folder / "A")}
+    options = {"max_steps": 13, "elastic": OUTER_STEPS, "directory": str(first.folder / "A")}
     assert training(f"{name}-2", resumes=True, **options).start("A").result("A")["output"][0] == 13
 
 
 def test_shares_without_labels_do_not_lower_the_logged_loss(training, name):
     options = {"flaw": "batches without labels", "max_steps": 12, "learning_rate": 1e-5}
-    alone = training(name, elastic=ROUNDS | {"microbatches": 6}, **options).start("A").result("A")
+    alone = (
+        training(name, elastic=OUTER_STEPS | {"microbatches": 6}, **options).start("A").result("A")
+    )
     untrained_loss = math.log(64)  # of a model with 64 tokens
     assert alone["output"][1] == pytest.approx(untrained_loss, rel=0.01)
 
 
 def test_a_worker_with_different_local_steps_is_refused(training, name):
     many = training(name)
-    many.start("A", elastic=ROUNDS).result("A")
-    assert "local_steps=4" in many.start("B", elastic=ROUNDS | {"local_steps": 8}).refusal("B")
+    many.start("A", elastic=OUTER_STEPS).result("A")
+    assert "local_steps=4" in many.start("B", elastic=OUTER_STEPS | {"local_steps": 8}).refusal("B")

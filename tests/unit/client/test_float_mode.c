@@ -147,8 +147,8 @@ static gf_code submit_mean(gf_comm *comm, unsigned rank, gf_dtype format, struct
     return gf_all_reduce_quantized(comm, values, COUNT, GF_F32, &bucket, NULL, collective, NULL);
 }
 
-/* Only rank 0 has the mode. members: NULL if each rank is a machine. */
-static void run_collective(const gf_comm_member *members, const struct mode *mode, gf_dtype format,
+/* Only rank 0 has the mode. ranks: NULL if each rank is a machine. */
+static void run_collective(const gf_comm_rank *ranks, const struct mode *mode, gf_dtype format,
                            struct arrays *arrays)
 {
     static unsigned n_communicators;
@@ -165,7 +165,7 @@ static void run_collective(const gf_comm_member *members, const struct mode *mod
                                          .name = name,
                                          .rank = rank,
                                          .world_size = RANKS,
-                                         .members = members,
+                                         .ranks = ranks,
                                          .threads = 2};
         mode_enter(own_mode);
         assert_int_equal(gf_comm_init(&options, &comms[rank], &error), GF_OK);
@@ -183,8 +183,8 @@ static void run_collective(const gf_comm_member *members, const struct mode *mod
 
 static void mean_of_one_machine(const struct mode *mode, gf_dtype format, struct arrays *arrays)
 {
-    const gf_comm_member members[RANKS] = {{.id = 0}, {.id = 1}, {.id = 2}};
-    run_collective(members, mode, format, arrays);
+    const gf_comm_rank ranks[RANKS] = {{.id = 0}, {.id = 1}, {.id = 2}};
+    run_collective(ranks, mode, format, arrays);
 }
 
 static void mean_of_machines(const struct mode *mode, gf_dtype format, struct arrays *arrays)

@@ -192,7 +192,8 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         type=_count,
         metavar="N",
         help="number of parts into which a Trainer's step is divided. A worker accumulates the "
-        "batches of a part on its GPU, and pushes their sum once [default: at most 16; with --local-steps: 4] "
+        "batches of a part on its GPU, and pushes their sum once "
+        "[default: at most 16; with --local-steps: 4] "
         f"[environment: {env.MICROBATCHES}]",
     )
     parser.add_argument(

@@ -26,7 +26,7 @@ _CONNECT_SECONDS = 30.0
 
 
 @dataclasses.dataclass(frozen=True)
-class Member:
+class Rank:
     """A rank of a communicator.
 
     Attributes:
@@ -47,7 +47,7 @@ class ShardServer:
     Attributes:
         address: The address of one server.
         token: The token for this server. By default, the token of the main server.
-        machine: The machine on which the server runs, as in `Member`. None for a dedicated server.
+        machine: The machine on which the server runs, as in `Rank`. None for a dedicated server.
     """
 
     address: str
@@ -150,7 +150,7 @@ class Communicator:
         world_size: The number of ranks.
         address: The main server, as for `connect()`. The servers of a list get equal shards.
         token: The token for the main server. By default, the token of the environment.
-        members: One for each rank. By default, each rank is a machine.
+        ranks: One for each rank. By default, each rank is a machine.
         servers: The servers that sum large collectives, in place of `address`.
         parent: The name of a communicator with these and more ranks. A rank that has left the
             parent has also left this one.
@@ -172,22 +172,22 @@ class Communicator:
         *,
         address: str | None = None,
         token: str | None = None,
-        members: Sequence[Member] | None = None,
+        ranks: Sequence[Rank] | None = None,
         servers: Sequence[ShardServer] = (),
         parent: str | None = None,
         timeout: float | None = None,
         shown: bool = False,
         private_server: bool = False,
     ) -> None:
-        if members is not None and len(members) != world_size:
-            raise ValueError(f"cannot use {len(members)} members for {world_size} ranks")
+        if ranks is not None and len(ranks) != world_size:
+            raise ValueError(f"cannot use {len(ranks)} entries of `ranks` for {world_size} ranks")
         strings: list[CData] = []
 
         def c_string(text: str | None) -> CData:
             strings.append(ffi.NULL if text is None else ffi.new("char[]", text.encode()))
             return strings[-1]
 
-        member_rows = [(m.machine, m.id, c_string(m.host)) for m in members or ()]
+        rank_rows = [(own.machine, own.id, c_string(own.host)) for own in ranks or ()]
         server_rows = [
             (
                 c_string(server.address),
@@ -211,7 +211,7 @@ class Communicator:
             name=c_string(name),
             rank=rank,
             world_size=world_size,
-            members=ffi.new("gf_comm_member[]", member_rows) if member_rows else None,
+            ranks=ffi.new("gf_comm_rank[]", rank_rows) if rank_rows else None,
             servers=ffi.new("gf_comm_server[]", server_rows),
             n_servers=len(server_rows),
             parent=c_string(parent),

@@ -21,7 +21,7 @@ from gradfold._client.dtypes import DTYPES, NAME_OF_NUMPY, NUMPY
 from gradfold._client.ffi import CODES, NAMES, CData, Struct, ffi, lib, to_str
 from gradfold._client.leaves import LeafType
 from gradfold._client.trees import Path, Tree, path_text
-from gradfold._elastic import folder, local_rounds, state_trees, torch_gradients
+from gradfold._elastic import folder, outer_step_limits, state_trees, torch_gradients
 from gradfold._elastic.log import log_line
 from gradfold._elastic.mean_memory import MeanMemory
 
@@ -133,7 +133,7 @@ class _Callbacks:
 def _settings_text(settings: str | Mapping[str, Any], local_steps: int = 1) -> str:
     """The server's error shows the first line that differs."""
     if local_steps > 1:
-        line = f"local_steps={local_steps}, with version {local_rounds.RULE} of their rule\n"
+        line = f"local_steps={local_steps}, with version {outer_step_limits.RULE} of their rule\n"
         return line + _settings_text(settings)
     if isinstance(settings, str):
         return settings
@@ -280,7 +280,7 @@ class ElasticLoop:
         unrounded: Parts of `like` that are no gradients, such as statistics. Each is a path that
             is joined with dots, such as "codebook" or "1.counts".
         local_steps: The optimizer steps in a micro-batch: see `gradfold.local_steps`. The loop only
-            compares the number with the job's, uses it for its advice, and warns of too few rounds.
+            compares the number with the job's, uses it for its advice, and warns of a short job.
         metrics: Lets `push()` take metrics. Each micro-batch that has some sends 8 KiB more.
         uncompared: Keys of `state` whose values are saved and loaded, but may differ between
             workers, such as a log with times. Each is data for JSON, or an object whose
@@ -478,7 +478,7 @@ class ElasticLoop:
                 "cannot continue after a step was left early, because its update may be missing. "
                 "Make a new ElasticLoop"
             )
-        local_rounds.warn_of_few(self._job, count * self._local_steps, self._local_steps)
+        outer_step_limits.warn_of_few(self._job, count * self._local_steps, self._local_steps)
         step = ffi.new("uint64_t *")
         worker_command.report_loop_result(False)
         try:

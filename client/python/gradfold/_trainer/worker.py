@@ -10,7 +10,7 @@
    Where their roundings differ, the loop's next checkpoint decides.
 4. The last line of the log ends the job, with the best model if that is wanted.
 
-With local steps, a step of the job is a round of the Trainer's steps: see rounds.py.
+With local steps, a step of the job is an outer step: see outer_steps.py.
 
 Seeds follow the work: there is one for each batch that is read or computed, and for each update.
 
@@ -43,8 +43,8 @@ from gradfold._trainer import (
     base_model,
     checks,
     microbatches,
+    outer_steps,
     outputs,
-    rounds,
     settings,
     state,
     stops,
@@ -104,7 +104,7 @@ class Worker:
         self._loop: ElasticLoop | None = None
         self._steps: Iterator[int] = iter(())
         self._said: set[str] = set()
-        self._rounds: rounds.Rounds | None = None  # None: the job has no local steps
+        self._outer_steps: outer_steps.OuterSteps | None = None  # None: the job has no local steps
         self.has_finished = False
 
         # Reading
@@ -219,18 +219,18 @@ class Worker:
         self._set_training_mode()
         return best
 
-    def _plan_rounds(self, length: int) -> rounds.Rounds:
+    def _plan_outer_steps(self, length: int) -> outer_steps.OuterSteps:
         trainer, options = self._trainer, self._options
         first_batches = len(self._reader.first_step)
-        planned = rounds.Rounds(
+        planned = outer_steps.OuterSteps(
             trainer, length, options.microbatches, first_batches, options.non_finite
         )
         planned.check_number(self._job)
         self._stops.after_callback = planned.move_requests
         log_line(
-            f"{planned.replicas} replicas make {length} local steps in each round. Logs, "
-            "evaluations, saves, stops and SIGTERM wait for the end of a round. In the other "
-            "messages of gradfold and in its status, a step is a whole round"
+            f"{planned.replicas} replicas make {length} local steps in each outer step. Logs, "
+            "evaluations, saves, stops and SIGTERM wait for the end of an outer step. In the other "
+            "messages of gradfold and in its status, a step is a whole outer step"
         )
         if trainer.state.global_step > 0:
             trainer.optimizer.state.clear()
@@ -252,15 +252,15 @@ class Worker:
             "microbatches": self._microbatches.count,
             "reduction": "sum",
         }
-        if self._rounds:
-            self._state["local steps"] = self._rounds.local_steps
-            is_done = self._first_step >= count  # the last round can be short
-            count = self._rounds.number_of(count - 1) + 1
-            self._first_step = count if is_done else self._rounds.number_of(self._first_step)
+        if self._outer_steps:
+            self._state["local steps"] = self._outer_steps.local_steps
+            is_done = self._first_step >= count  # the last outer step can be short
+            count = self._outer_steps.number_of(count - 1) + 1
+            self._first_step = count if is_done else self._outer_steps.number_of(self._first_step)
             options = {
-                "like": self._rounds.local_steps.like,
-                "microbatches": self._rounds.replicas,
-                "local_steps": self._rounds.length,
+                "like": self._outer_steps.local_steps.like,
+                "microbatches": self._outer_steps.replicas,
+                "local_steps": self._outer_steps.length,
             }
         self._loop = ElasticLoop(
             self._client,
@@ -289,7 +289,7 @@ class Worker:
         )
         self._cleanup.callback(reader.close)
         if (local_steps := self._options.local_steps or 1) > 1:
-            self._rounds = self._plan_rounds(local_steps)
+            self._outer_steps = self._plan_outer_steps(local_steps)
         self._microbatches = microbatches.Microbatches(trainer, self._options.microbatches)
         self._tensors = self._weights | self._microbatches.batch_norm.buffers
         same = settings.of_trainer(trainer) | reader.settings
@@ -460,8 +460,8 @@ class Worker:
         progress.batches -= math.ceil(self._reader.batches / whole) * whole
 
     def get_batch_samples(self, iterator: Iterator[Any], count: int, device: torch.device) -> Any:
-        if self._rounds and self._rounds.has_further_step:
-            return self._give_batches(self._rounds.next_batches(), count, device)
+        if self._outer_steps and self._outer_steps.has_further_step:
+            return self._give_batches(self._outer_steps.next_batches(), count, device)
         progress, control = self._progress, self._trainer.control
         batches, checksum = self._reader.batches, self._reader.checksum
         raw, self._batches = self._reader.read(iterator, count), ()
@@ -479,9 +479,9 @@ class Worker:
             return [], None
         self._check_data(batches, checksum if batches > 0 else None)
         self._is_step_waiting = False
-        if self._rounds:
-            self._rounds.begin(raw, batches, functools.partial(self._reader.read, iterator))
-            raw = self._rounds.next_batches()
+        if self._outer_steps:
+            self._outer_steps.begin(raw, batches, functools.partial(self._reader.read, iterator))
+            raw = self._outer_steps.next_batches()
         return self._give_batches(raw, count, device)
 
     def _give_batches(self, raw: list[Any], count: int, device: torch.device) -> Any:
@@ -531,7 +531,7 @@ class Worker:
         return [loss, *gradients.values()]
 
     def _advise(self, loop: ElasticLoop) -> None:
-        count = self._rounds.replicas if self._rounds else self._microbatches.count
+        count = self._outer_steps.replicas if self._outer_steps else self._microbatches.count
         workers = max(loop.info.workers, 2)  # the first worker says it before a second one starts
         if workers <= count or "workers" in self._said:
             return
@@ -549,7 +549,7 @@ class Worker:
         self._files.set_reporter(loop.info.is_reporter)
         self._reporters.update(loop.info.is_reporter, self._job, self._progress.run_id)
 
-    def _run_round(self, model: Any, current: rounds.Rounds) -> None:
+    def _run_outer_step(self, model: Any, current: outer_steps.OuterSteps) -> None:
         loop = self._loop
         assert loop is not None
 
@@ -568,17 +568,17 @@ class Worker:
             with self._log.diverted() as metrics:
                 result, loss, norm = current.run_replica(model, index, compute)
             if norm is not None:
-                metrics[rounds.GRAD_NORM] = norm
+                metrics[outer_steps.GRAD_NORM] = norm
             loop.push(index, result, loss, metrics=metrics)
             del result  # the next replica needs the memory
-        metrics = loop.metrics()  # a round may have no loss, but only a lost one has no tokens
+        metrics = loop.metrics()  # the loss may be missing, but only a lost step has no tokens
         if metrics:
             self._advise(loop)
         mean = loop.mean()
         self._is_lost = self._is_muted = not metrics
         if metrics:
             current.local_steps.update(mean, current.n_steps, step_scheduler=False)
-            current.grad_norm = metrics.get(rounds.GRAD_NORM, 0.0)
+            current.grad_norm = metrics.get(outer_steps.GRAD_NORM, 0.0)
             self._log.add_steps(current.n_steps, loop.loss() or 0.0, metrics, current.busy_replicas)
             self._note_reporter(loop)
 
@@ -619,12 +619,12 @@ class Worker:
             self._note_reporter(loop)
 
     def _begin_training_steps(self, model: Any, items: Any) -> None:
-        if self._rounds is None:
+        if self._outer_steps is None:
             self._run_step(model, items)
-        elif self._rounds.is_at_first_step:
-            self._run_round(model, self._rounds)
+        elif self._outer_steps.is_at_first_step:
+            self._run_outer_step(model, self._outer_steps)
         else:
-            self._rounds.check_count()
+            self._outer_steps.check_count()
         self._seed("update", self._trainer.state.global_step)
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
@@ -645,13 +645,17 @@ class Worker:
         if event == "on_step_begin" and not self._batches:
             raise checks.refusal(f"it has a training loop of its own. {checks.USE_TORCHRUN}")
         if event == "on_step_end":
-            batches = self._reader.batches - (self._rounds.further_batches if self._rounds else 0)
+            batches = self._reader.batches - (
+                self._outer_steps.further_batches if self._outer_steps else 0
+            )
             state.epoch = self._epoch + batches / self._epoch_length
         if self._is_muted:
             control.should_log = control.should_evaluate = control.should_save = False
             return control
-        if self._rounds:
-            control = self._call_event_of_round(self._rounds, event, args, state, control, **kwargs)
+        if self._outer_steps:
+            control = self._call_event_of_outer_step(
+                self._outer_steps, event, args, state, control, **kwargs
+            )
         else:
             control = self._stops.call_event(event, args, state, control, **kwargs)
         if event in ("on_step_end", "on_epoch_end") and control.should_evaluate:
@@ -660,8 +664,14 @@ class Worker:
             self._seed("evaluation", self._job_step)
         return control
 
-    def _call_event_of_round(
-        self, current: rounds.Rounds, event: str, args: Any, state: Any, control: Any, **kwargs: Any
+    def _call_event_of_outer_step(
+        self,
+        current: outer_steps.OuterSteps,
+        event: str,
+        args: Any,
+        state: Any,
+        control: Any,
+        **kwargs: Any,
     ) -> Any:
         rates = current.rates()
         given, control = control, self._stops.call_event(event, args, state, control, **kwargs)
@@ -748,6 +758,6 @@ class Worker:
             return
         if "loss" in logs and "learning_rate" in logs and (losses := self._log.losses):
             logs["loss"], self._log.losses = sum(losses) / len(losses), []
-        if self._rounds and rounds.GRAD_NORM in logs:  # the Trainer has seen no gradient
-            logs[rounds.GRAD_NORM] = self._rounds.grad_norm
+        if self._outer_steps and outer_steps.GRAD_NORM in logs:  # the Trainer has seen no gradient
+            logs[outer_steps.GRAD_NORM] = self._outer_steps.grad_norm
         self._original["log"](logs, *args, **kwargs)

@@ -18,7 +18,7 @@ from gradfold._client.communicator import (
     Call,
     Collective,
     Communicator,
-    Member,
+    Rank,
     Reduction,
     Segment,
     ShardServer,
@@ -65,9 +65,7 @@ class Group:
                 address=members.client().address,
                 token=members.main.token if members.main else None,
                 private_server=members.main is not None,
-                members=[
-                    Member(worker_of[r], members.ranks[r], members.hosts[r]) for r in self.all
-                ],
+                ranks=[Rank(worker_of[r], members.ranks[r], members.hosts[r]) for r in self.all],
                 servers=() if parent else _shard_servers(members, worker_of),
                 parent=PREFIX + parent.name if parent else None,
                 shown=is_shown,

@@ -1,11 +1,11 @@
-"""Local steps of a Trainer: one step of the job is a round of the script's steps.
+"""Local steps of a Trainer: one step of the job is an *outer step*, made of several script steps.
 
-1. At a round's first step, the worker reads the batches of all its steps.
+1. At the beginning of an outer step, the worker reads the batches of all its steps.
 2. Each replica makes these steps with its share of each step's batches. Then all workers apply the
    mean change. gradfold/local_steps.py does the arithmetic.
 3. The Trainer goes through the steps without gradients. So it counts them, their tokens and their
-   schedule as always. Callbacks are called for each step, and see the round's final weights. Their
-   requests take effect at the end of the round.
+   schedule as always. Callbacks are called for each step, and see the outer step's final weights.
+   Their requests take effect at the end of the outer step.
 """
 
 import copy
@@ -17,7 +17,7 @@ import torch
 from transformers import TrainerCallback
 from transformers.trainer_utils import has_length
 
-from gradfold._elastic import local_rounds
+from gradfold._elastic import outer_step_limits
 from gradfold._torch_utils import batch_norm
 from gradfold._trainer import checks, microbatches, settings
 from gradfold.local_steps import LocalSteps
@@ -72,18 +72,18 @@ def _objections(
         )
 
 
-class Rounds:
-    """The rounds of a Trainer, and its place in the current one.
+class OuterSteps:
+    """The outer steps of a Trainer, and its place in the current one.
 
     Args:
-        length: The steps of a whole round.
+        length: The steps of a whole outer step.
         replicas: None takes the usual number.
         first_batches: The number of batches in the first step.
         non_finite: As for `make_elastic()`.
 
     Attributes:
         local_steps: Belongs to the job's state.
-        grad_norm: The mean of the last round's local steps.
+        grad_norm: The mean of the last outer step's local steps.
     """
 
     def __init__(
@@ -103,24 +103,24 @@ class Rounds:
         self.grad_norm: float | None = None
         loader = trainer.callback_handler.train_dataloader
         self._epoch_batches: float = len(loader) if has_length(loader) else math.inf
-        self._steps: list[list[Any]] = []  # the batches of each step of the round
+        self._steps: list[list[Any]] = []  # the batches of each step of the outer step
         self._given_steps = 0  # that the Trainer has got
-        self._first_step = 0  # the Trainer's global_step at the round's beginning
+        self._first_step = 0  # the Trainer's global_step at the outer step's beginning
         self._requests: dict[int, set[str]] = {}  # that wait, by the id of their callback
-        self._released: set[str] = set()  # those that have stopped waiting, in this round
+        self._released: set[str] = set()  # those that have stopped waiting, in this outer step
 
     def check_number(self, job: str) -> None:
-        """Refuses a training of too few rounds, or warns. No round is longer than an epoch."""
+        """Refuses a training of too few outer steps, or warns. None is longer than an epoch."""
         epoch_steps = self._epoch_batches / self._trainer.args.gradient_accumulation_steps
         steps, length = self._trainer.state.max_steps, math.ceil(min(self.length, epoch_steps))
         if length > 1:
-            local_rounds.refuse_too_few(steps, length)
-            local_rounds.warn_of_few(job, steps, length)
+            outer_step_limits.refuse_too_few(steps, length)
+            outer_step_limits.warn_of_few(job, steps, length)
 
     def number_of(self, step: int) -> int:
-        """Returns the round that has a step of the script.
+        """Returns the outer step that has a step of the script.
 
-        The epochs of a stream are of unknown length, so it may need up to one round for each step.
+        The epochs of a stream are of unknown length, so each step may be an outer step by itself.
         """
         if math.isinf(self._epoch_batches):
             return step
@@ -131,7 +131,7 @@ class Rounds:
     # -- Reading -----------------------------------------------------------------------------------
 
     def begin(self, first: list[Any], position: int, read: Callable[[int], list[Any]]) -> None:
-        """`first` has the batches of the round's first step, which `position` batches precede."""
+        """`first` has the batches of the first local step, which `position` batches precede."""
         state, whole = self._trainer.state, self._trainer.args.gradient_accumulation_steps
         length = self.length - position // whole % self.length
         length = min(length, state.max_steps - state.global_step)
@@ -206,7 +206,7 @@ class Rounds:
     # -- Callbacks ---------------------------------------------------------------------------------
 
     def move_requests(self, event: str, callback: Any, control: Any) -> None:
-        """Makes a request count as if the callback had made it at the end of the round's last step.
+        """Makes a request count as if the callback had made it at the end of the last local step.
 
         So later callbacks see it only once, when it takes effect, and earlier ones cannot erase it.
         """
@@ -237,7 +237,7 @@ class Rounds:
         if event.startswith("on_step_") and self.rates() != before:
             raise _refusal(
                 f"a callback sets the learning rate in {event}(), after the replicas have made the "
-                "round's steps. Use a scheduler"
+                "outer step's steps. Use a scheduler"
             )
 
     def check_count(self) -> None:
