@@ -13,7 +13,7 @@
  * workers. Otherwise a corrected program would continue from wrong steps. */
 #pragma once
 
-#include "elastic/loop.h"
+#include "elastic/loop_state.h"
 
 void determinism_init(gf_loop *loop);
 void determinism_free(struct determinism_check *check);

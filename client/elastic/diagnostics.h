@@ -1,7 +1,7 @@
 /* Warnings about a worker's state and speed. */
 #pragma once
 
-#include "elastic/loop.h"
+#include "elastic/loop_state.h"
 
 /* loop.fetched is about to replace the worker's own state. Warns of replica divergence, and of NaNs
  * that the own state lacks. is_between_steps: `own` is the state at the worker's position. */

@@ -2,7 +2,7 @@
  * loop with an error that names the element of the current micro-batch. */
 #pragma once
 
-#include "elastic/loop.h"
+#include "elastic/loop_state.h"
 
 /* data: of the slice */
 bool finite_check_slice(gf_loop *loop, const struct slice *slice, const void *data);

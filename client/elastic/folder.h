@@ -16,7 +16,7 @@
  *   2  a write fails or hangs              the worker warns, and takes no such order for a while */
 #pragma once
 
-#include "elastic/loop.h"
+#include "elastic/loop_state.h"
 
 /* The metadata of a file that must be equal for all workers of a job. */
 struct spec_metadata {

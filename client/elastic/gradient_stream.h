@@ -8,7 +8,7 @@
  * micro-batches, step 2 *gathers* the slices instead. */
 #pragma once
 
-#include "elastic/loop.h"
+#include "elastic/loop_state.h"
 
 bool gradient_stream_add(gf_loop *loop, const gf_piece *piece, uint32_t weight);
 

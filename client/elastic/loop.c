@@ -1,9 +1,9 @@
-/* The program's calls on an elastic loop, as a state machine. elastic/loop.h lists the other files.
+/* The program's calls on an elastic loop, as a state machine. loop_state.h lists the other files.
  *
  * A program may change its state anywhere in a step, also before the micro-batches. So the state is
  * saved and replaced only in PHASE_BETWEEN_STEPS. If a step loses its mean, the program finishes it
  * with zeros, and a later checkpoint then replaces the state. */
-#include "elastic/loop.h"
+#include "elastic/loop_state.h"
 
 #include <stdio.h>
 #include <stdlib.h>

@@ -14,7 +14,7 @@
  * saved: a failover only begins the step's sum again. */
 #pragma once
 
-#include "elastic/loop.h"
+#include "elastic/loop_state.h"
 
 /* Repeats the above until the step has begun, the result is saved, or the state must be replaced: by
  * loop.fetched, or because folder_has_shown_result(). First recovers from the loop's failure, if it has one.

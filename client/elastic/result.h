@@ -2,7 +2,7 @@
  * the winner. Then they copy it to all their servers, because no worker will keep it. */
 #pragma once
 
-#include "elastic/loop.h"
+#include "elastic/loop_state.h"
 
 /* Saves the state as the result, or takes the job's result. *is_final false: the worker has loaded
  * a checkpoint instead, and the caller must decide again whether the training is over. */

@@ -1,7 +1,7 @@
 /* Reads and writes the program's state, directly or through its callbacks. */
 #pragma once
 
-#include "elastic/loop.h"
+#include "elastic/loop_state.h"
 #include "elastic/state_difference.h"
 
 bool user_state_copy(gf_loop *loop, struct packed_state *to);

@@ -1,7 +1,7 @@
 /* Summarizes the state of a job in one word, for `gradfoldctl status` and the dashboard. */
 #include <sys/param.h>
 
-#include "admin/http.h"
+#include "admin/admin_internal.h"
 #include "core/elastic/elastic_job.h"
 #include "core/record.h"
 

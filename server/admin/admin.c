@@ -16,7 +16,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "admin/http.h"
+#include "admin/admin_internal.h"
 
 enum {
     BACKLOG = 128,

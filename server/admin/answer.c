@@ -1,7 +1,7 @@
 /* Answers that are written in pieces. */
 #include <string.h>
 
-#include "admin/http.h"
+#include "admin/admin_internal.h"
 
 static ssize_t answer_read(void *context, uint64_t position, char *out, size_t room)
 {

@@ -4,7 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "admin/http.h"
+#include "admin/admin_internal.h"
 #include "admin/outlook.h"
 #include "core/elastic/members.h"
 #include "core/elastic/presence.h"

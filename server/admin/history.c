@@ -12,7 +12,7 @@
 #include <unistd.h>
 #include <xxhash.h>
 
-#include "admin/http.h"
+#include "admin/admin_internal.h"
 
 enum {
     HISTORY_BYTES = 16 << 20,

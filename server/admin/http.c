@@ -11,7 +11,7 @@
  *                              or the previous answer.
  *   A client sends no HTTP     libmicrohttpd answers 4xx and closes the connection.
  *   A client sends and closes  libmicrohttpd can miss the end: see http_report_ends(). */
-#include "admin/http.h"
+#include "admin/admin_internal.h"
 
 #include <openssl/crypto.h>
 #include <stdarg.h>

@@ -16,7 +16,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "admin/http.h"
+#include "admin/admin_internal.h"
 #include "core/requests/kv.h"
 
 /* Clients publish warnings for the operator under the key "notice" of the part "keys". */

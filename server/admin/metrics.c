@@ -10,7 +10,7 @@
 #include <sys/resource.h>
 #include <unistd.h>
 
-#include "admin/http.h"
+#include "admin/admin_internal.h"
 #include "admin/outlook.h"
 
 /* A metric without labels: one uint64_t in a struct. */

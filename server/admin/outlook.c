@@ -4,7 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "admin/http.h"
+#include "admin/admin_internal.h"
 #include "core/elastic/presence.h"
 
 #define EFFICIENCY_MIN \

@@ -12,7 +12,7 @@
 #include <time.h>
 
 #include "admin/history.h"
-#include "admin/http.h"
+#include "admin/admin_internal.h"
 #include "dashboard/dashboard.h"
 #include "proto/transport.h"
 

@@ -22,7 +22,7 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include "admin/http.h"
+#include "admin/admin_internal.h"
 #include "tls/channel.h"
 #include "tls/credentials.h"
 #include "tls/trust.h"

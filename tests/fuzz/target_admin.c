@@ -13,7 +13,7 @@
 #include <jansson.h>
 
 #include "admin/history.h"
-#include "admin/http.h"
+#include "admin/admin_internal.h"
 #include "core_rig.h"
 #include "fuzz.h"
 

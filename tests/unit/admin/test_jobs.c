@@ -11,7 +11,7 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "admin/http.h"
+#include "admin/admin_internal.h"
 #include "core/rounds/part.h"
 #include "fixture.h"
 
