@@ -46,6 +46,7 @@ nav:
       - concepts.md
   - Guides:
       - push-pull.md
+      - collectives.md
       - elastic.md
       - pytorch.md
       - recipes.md

@@ -374,6 +374,8 @@ void command_line_help(FILE *out, const struct command_option *options)
                                : o->default_number != 0
                                    ? number_text(o->kind, o->default_number, number)
                                    : NULL;
+        if (o->heading != NULL)
+            fprintf(out, "\n%s\n", o->heading);
         if (o->letter != 0)
             fprintf(out, "  -%c, --%s", o->letter, o->name);
         else

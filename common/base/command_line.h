@@ -28,6 +28,7 @@ struct command_option {
     enum option_kind kind;
     const char *value;        /* the name of the value in --help; NULL: the option has no value */
     const char *help;         /* lines, separated by \n */
+    const char *heading;      /* begins a new group of options in --help; NULL: none */
     const char *variable;     /* environment variable; NULL: none */
     const char *default_text; /* default of a text or a word; NULL: none */
     uint64_t default_number;  /* default of a count, a size or a time; 0: none */

@@ -8,7 +8,7 @@
  *     gf_collective_free(collective);
  *     gf_comm_destroy(comm);
  *
- * docs/push-pull.md has a complete program. The rules of gradfold.h for arguments apply.
+ * docs/collectives.md has a complete program. The rules of gradfold.h for arguments apply.
  *
  * ORDER. All ranks submit the same collectives in the same order, and those complete in that order.
  * Submitting never waits. Threads of the communicator do the work, and begin the next

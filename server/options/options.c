@@ -39,12 +39,6 @@ const struct command_option options_table[] = {
              "over https",
      .default_text = "off",
      .variable = "GRADFOLDD_ADMIN_ON_LISTEN"},
-    {.name = "member",
-     .kind = OPTION_SWITCH,
-     .help = "for `gradfold worker --listen`: coordinate no step until that command\n"
-             "has found out that this machine's state is not stale",
-     .default_text = "off",
-     .variable = "GRADFOLDD_MEMBER"},
     {.name = "admin-key",
      .value = "KEY",
      .kind = OPTION_TEXT,
@@ -153,12 +147,6 @@ const struct command_option options_table[] = {
              "time, such as 500ms, 60s or 5m",
      .default_number = DEFAULT_IDLE_MS,
      .variable = "GRADFOLDD_IDLE_TIMEOUT"},
-    {.name = "private",
-     .kind = OPTION_SWITCH,
-     .help = "serve one training, with a new token and without state or HTTP, and stop\n"
-             "when its ranks have ended. The backend of torch.distributed uses this",
-     .default_text = "off",
-     .variable = "GRADFOLDD_PRIVATE"},
     {.name = "idle-exit",
      .value = "TIME",
      .kind = OPTION_TIME,
@@ -221,6 +209,19 @@ const struct command_option options_table[] = {
              "the defaults to free ports, no state and --log-level warn"},
     {.name = "help", .letter = 'h', .kind = OPTION_PRINT, .help = "print the options and exit"},
     {.name = "version", .kind = OPTION_PRINT, .help = "print the version and exit"},
+    {.name = "member",
+     .heading = "Internal options, which gradfold sets when it starts a server itself:",
+     .kind = OPTION_SWITCH,
+     .help = "for `gradfold worker --listen`: coordinate no step until that command\n"
+             "has found out that this machine's state is not stale",
+     .default_text = "off",
+     .variable = "GRADFOLDD_MEMBER"},
+    {.name = "private",
+     .kind = OPTION_SWITCH,
+     .help = "serve one training, with a new token and without state or HTTP, and stop\n"
+             "when its ranks have ended. The backend of torch.distributed uses this",
+     .default_text = "off",
+     .variable = "GRADFOLDD_PRIVATE"},
     {.name = NULL},
 };
 

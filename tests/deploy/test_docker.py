@@ -407,7 +407,8 @@ def on_new_machine(engine, script, packages="sudo"):
 
 def push_and_pull():
     program = shlex.quote(pasted("README.md", "ten-lines", "python"))
-    return f"gradfold --version\ngradfoldd &\n{AWAIT_SERVER}\npython3 -c {program}"
+    start_server = pasted("README.md", "gradfoldd &")
+    return f"gradfold --version\n{start_server}{AWAIT_SERVER}\npython3 -c {program}"
 
 
 def test_the_installation_with_pip(engine):

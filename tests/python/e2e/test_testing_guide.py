@@ -66,6 +66,7 @@ def test_the_examples_for_pytest_pass(prefix, tmp_path):
         "test_sum.py": pasted("docs/testing.md", "# test_sum.py", "python"),
         "test_crash.py": pasted("docs/testing.md", "# test_crash.py", "python"),
         "test_options.py": pasted("docs/testing.md", "# test_options.py", "python"),
+        "test_readme.py": pasted("README.md", "gradfold_server", "python"),
     }.items():
         (project / name).write_text(text)
     script = f"""
@@ -75,7 +76,7 @@ def test_the_examples_for_pytest_pass(prefix, tmp_path):
         '{prefix}/bin/python' -c 'import gradfold; print(gradfold.__file__)'"""
     library = next(prefix.rglob("libgradfold.so.0"))
     said = run(script, project, LD_LIBRARY_PATH=str(library.parent))
-    assert "1 passed" in said and "3 passed" in said and f"{prefix}/lib/python" in said, said
+    assert "1 passed" in said and "4 passed" in said and f"{prefix}/lib/python" in said, said
 
 
 def test_the_example_for_cmocka_passes_and_the_cmake_package_needs_no_server(prefix, tmp_path):
