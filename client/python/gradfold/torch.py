@@ -76,14 +76,20 @@ def _length_of(loader: Any) -> int | None:
         return None
 
 
+def _detached(value: torch.Tensor | float) -> torch.Tensor | float:
+    return value.detach() if isinstance(value, torch.Tensor) else value
+
+
 class _Buffers:
     """The buffers of the model's state_dict(). A layer may replace its tensor at any time."""
 
     def __init__(self, model: torch.nn.Module) -> None:
         self._model = model
         # Wrappers, as for activation checkpointing, have other names in state_dict().
-        saved = {id(tensor) for tensor in model.state_dict(keep_vars=True).values()}
-        self._names = [name for name, buffer in model.named_buffers() if id(buffer) in saved]
+        saved = model.state_dict(keep_vars=True)
+        saved_ids = {id(tensor) for tensor in saved.values()}
+        buffers = model.named_buffers()
+        self._names = [name for name, own in buffers if name in saved or id(own) in saved_ids]
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         return {name: self._model.get_buffer(name) for name in self._names}
@@ -281,8 +287,8 @@ class Steps:
             **metrics: Further numbers, such as `accuracy=0.9`, if Steps has got `metrics=True`.
                 `loop.metrics()` returns their means over the step's batches.
         """
-        self._metrics = metrics
-        self._loss = loss.detach() if isinstance(loss, torch.Tensor) else loss
+        self._loss = _detached(loss)
+        self._metrics = {name: _detached(value) for name, value in metrics.items()}
 
     # -- The parts of a step -----------------------------------------------------------------------
 

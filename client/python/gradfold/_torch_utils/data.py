@@ -26,7 +26,7 @@ from typing import Any
 import numpy as np
 import torch
 import xxhash
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from gradfold._client.leaves import is_instance
 
@@ -105,10 +105,11 @@ def _tensors_in(batch: Any) -> Iterator[torch.Tensor]:
 def _copy_of(batch: Any) -> Any:
     """deepcopy() alone would lose pinned memory, and copy the whole storage of a view."""
     copies = {}
-    for tensor in _tensors_in(batch):
+    tensors = list(_tensors_in(batch))  # alive until the end, so that their ids stay unique
+    for tensor in tensors:
         if tensor.is_cpu and tensor.is_pinned():
             copies[id(tensor)] = torch.empty_like(tensor, pin_memory=True).copy_(tensor)
-        elif not tensor.requires_grad:
+        elif not (tensor.requires_grad and tensor.is_leaf):
             copies[id(tensor)] = tensor.clone()
     return copy.deepcopy(batch, copies)
 
@@ -383,6 +384,7 @@ class IndexReader(Reader):
         is_batched = base.batch_sampler is not None
         self._sampler = base.batch_sampler if is_batched else base.sampler
         self._device = loader.device if loader is not base else None
+        self._may_share_memory = base.collate_fn is not default_collate  # with the dataset
         self._wanted: list[Any] = []  # the indices that `_fetcher` loads next
 
         def wanted_indices() -> Iterator[Any]:
@@ -424,7 +426,9 @@ class IndexReader(Reader):
             _set_seed(generator, seed_of(seed, *place))
         seed_all(seed_of(self._seed, *place))
         self._wanted.append(item)
-        batch = _copy_of(next(self._fetcher))  # without collating, it is the dataset's own memory
+        batch = next(self._fetcher)
+        if self._may_share_memory:
+            batch = _copy_of(batch)
         if self._device is None:
             return batch
         from accelerate.utils import send_to_device
