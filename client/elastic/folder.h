@@ -1,5 +1,5 @@
 /* A worker's use of the checkpoint folder, which outlives all machines. docs/design/elastic.md has
- * the rules, and safetensors/checkpoint_folder.h the files. Without a folder, nothing happens.
+ * the rules, and storage/checkpoint_folder.h the files. Without a folder, nothing happens.
  *
  * 1. A worker without a state loads the most recent whole file, if that is ahead of all servers.
  *    From then on it is like any worker whose servers have lost their disks.

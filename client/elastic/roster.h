@@ -8,7 +8,7 @@
 #include "elastic/server_list.h"
 
 enum {
-    ROSTER_MAX = 60 /* leaves room in the list of servers for the own one, and for a pasted line */
+    ROSTER_MAX = 60 /* leaves room in the list of servers for the own one and a join command's */
 };
 
 struct roster_entry {

@@ -2,9 +2,9 @@
 
     GRADFOLD_COMPRESSION=int8 torchrun --nproc-per-node 2 diloco.py
 
-In a round, each rank trains alone for some steps. The change of its weights is its pseudo-gradient.
+In an outer step, each rank trains alone for some steps. The change of its weights is its pseudo-gradient.
 An outer optimizer applies the mean of all pseudo-gradients to the shared weights, from which all
-ranks continue. The ranks have one model only at the end of a round, so save or evaluate it there.
+ranks continue. The ranks have one model only at the end of an outer step, so save it there.
 """
 
 import hashlib
@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-ROUNDS, LOCAL_STEPS = 30, 10
+OUTER_STEPS, LOCAL_STEPS = 30, 10
 
 
 class SharedWeights(nn.Module):
@@ -44,7 +44,7 @@ shared.copy_to(model)
 inner = torch.optim.AdamW(model.parameters(), lr=1e-3)
 outer = torch.optim.SGD(shared.parameters(), lr=0.7, momentum=0.9, nesterov=True)
 
-for _ in range(ROUNDS):
+for _ in range(OUTER_STEPS):
     for x in torch.randn(LOCAL_STEPS, 32, 64):
         loss = (model(x) - x.sin()).square().mean()
         inner.zero_grad()

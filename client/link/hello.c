@@ -68,7 +68,8 @@ static gf_code hello_accept(struct link *link, struct request *request,
 }
 
 static const struct request_kind hello_kind = {
-    .what = "cannot connect",
+    .what = "connect",
+    .failure = "cannot connect",
     .result = GRADFOLD__V1__RESPONSE__RESULT_HELLO,
     .measures_round_trip = true,
     .accept = hello_accept,

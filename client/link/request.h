@@ -47,7 +47,8 @@ struct request;
 
 /* The functions of a kind of request. */
 struct request_kind {
-    const char *what; /* the name of the kind for messages, such as "push" */
+    const char *what;    /* the name of the kind for messages, such as "push" */
+    const char *failure; /* begins the error after a timeout; NULL: `what` does */
     Gradfold__V1__Response__ResultCase result;
 
     /* The request ends with its connection, and is never sent on another one. */

@@ -150,13 +150,15 @@ static void request_expire(struct link *link, struct request *request, uint64_t 
                          : stall_reason[0] != '\0' ? stall_reason
                          : link->n_siblings > 1    ? link->text
                                                    : "";
+    const struct request_kind *kind = request->kind;
+    const char *failure = kind->failure != NULL ? kind->failure : kind->what;
     gf_error outcome;
     if (request->answered)
         outcome = request->outcome;
     else
-        report(&outcome, GF_DEADLINE_EXCEEDED, "%s: %s within %" PRIu64 " ms%s%.300s%s",
-               request->kind->what, progress, now_ms - request->begun_ms,
-               reason[0] != '\0' ? " (" : "", reason, reason[0] != '\0' ? ")" : "");
+        report(&outcome, GF_DEADLINE_EXCEEDED, "%s: %s within %" PRIu64 " ms%s%.300s%s", failure,
+               progress, now_ms - request->begun_ms, reason[0] != '\0' ? " (" : "", reason,
+               reason[0] != '\0' ? ")" : "");
     request_done(request, &outcome);
 }
 

@@ -273,7 +273,7 @@ static bool others_carry_job(const struct machine *except)
     return false;
 }
 
-/* The line has one live address, and may have dead ones. */
+/* The join command has one live address, and may have dead ones. */
 static void paste_line(struct machine *new)
 {
     size_t n = 0;

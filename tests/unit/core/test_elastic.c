@@ -234,7 +234,7 @@ static void the_share_of_a_frozen_worker_is_taken_over(void **state)
     }
 }
 
-/* A micro-batch takes 10 s, as a round of local steps does. The asker is beside the server. */
+/* A micro-batch takes 10 s, as an outer step does. The asker is beside the server. */
 static struct decision decide_after_silence_of_sender(uint64_t silence_ms)
 {
     struct worker_status asker = {.is_waiting = true, .microbatch_us = 10000000, .push_ms = 5};
