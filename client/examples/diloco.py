@@ -2,9 +2,10 @@
 
     GRADFOLD_COMPRESSION=int8 torchrun --nproc-per-node 2 diloco.py
 
-In an outer step, each rank trains alone for some steps. The change of its weights is its pseudo-gradient.
-An outer optimizer applies the mean of all pseudo-gradients to the shared weights, from which all
-ranks continue. The ranks have one model only at the end of an outer step, so save it there.
+In an outer step, each rank trains alone for some steps. The change of its weights is its
+pseudo-gradient. An outer optimizer applies the mean of all pseudo-gradients to the shared weights,
+from which all ranks continue. The ranks have one model only at the end of an outer step, so save or
+evaluate it there.
 """
 
 import hashlib

@@ -11,8 +11,8 @@
 #include <string.h>
 #include <time.h>
 
-#include "admin/history.h"
 #include "admin/admin_internal.h"
+#include "admin/history.h"
 #include "dashboard/dashboard.h"
 #include "proto/transport.h"
 

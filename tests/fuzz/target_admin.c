@@ -12,8 +12,8 @@
 
 #include <jansson.h>
 
-#include "admin/history.h"
 #include "admin/admin_internal.h"
+#include "admin/history.h"
 #include "core_rig.h"
 #include "fuzz.h"
 
