@@ -137,10 +137,16 @@ def test_a_job_that_has_ended_stays_ended(folder, finishes):
 def test_running_workers_load_the_result_of_others(folder, finishes_at, n_sleepers):
     """The sleepers' arithmetic differs, as on another GPU, so their own result would differ."""
     has_woken, has_fallen_asleep = threading.Event(), threading.Barrier(n_sleepers + 1)
+    # A sleeper that starts late or falls behind would make the other save a checkpoint for it. The
+    # folder would then be past step 3 before the desktop starts.
+    lockstep = threading.Barrier(n_sleepers, timeout=30 * SCALE)
 
     def sleep_in_step_5(client):
         worker = Worker(client, "job", checkpoint_every=NEVER, check_determinism=False)
+        lockstep.wait()
         for step in worker.each_step(10):
+            if step < 5:
+                lockstep.wait()
             if step == 5:
                 has_fallen_asleep.wait()
                 has_woken.wait()
