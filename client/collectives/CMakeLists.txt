@@ -10,8 +10,8 @@ gradfold_layer(collectives
         group.c
         lanes.c
         machine.c
+        notices.c
         plan.c
-        membership.c
         shards.c
         transfer.c
     LINKS lib

@@ -31,7 +31,7 @@ static gf_code comm_start(gf_comm *comm, const gf_comm_options *options, gf_erro
     if (code == GF_OK)
         code = shards_init(&comm->shards, &comm->group, options, error);
     if (code == GF_OK)
-        code = membership_init(&comm->membership, &comm->shards, options->parent, error);
+        code = notices_init(&comm->notices, &comm->shards, options->parent, error);
     if (code != GF_OK)
         return code;
     comm->timeout_ms = options->timeout_ms != 0 ? options->timeout_ms : COLLECTIVE_TIMEOUT_MS;
@@ -75,8 +75,8 @@ void gf_comm_destroy(gf_comm *comm)
     pthread_mutex_unlock(&comm->lock);
     engine_wake(comm);
     pthread_join(comm->thread, NULL);
-    membership_leave(&comm->membership, comm->completed,
-                     comm->calls.is_shown ? comm->calls.part.name : "");
+    notices_leave(&comm->notices, comm->completed,
+                  comm->calls.is_shown ? comm->calls.part.name : "");
     comm_free(comm);
 }
 

@@ -49,7 +49,7 @@ static gf_code rank_has_left(const gf_comm *comm, uint32_t rank, gf_error *error
     if (group_is_local(group, rank))
         group_name_rank(group, rank, &cause);
     else
-        group_name_worker(group, group->members[rank].worker, &cause);
+        group_name_worker(group, group->ranks[rank].worker, &cause);
     words_add(&cause, " has ended or has destroyed the process group. Its output tells whether it "
                       "has failed or was stopped. If not, it makes fewer calls than this rank");
     return cannot_finish(comm, GF_UNAVAILABLE, cause.text, error);
@@ -61,7 +61,7 @@ static gf_code server_was_lost(gf_comm *comm, const char *address, gf_error *err
     words_add(&cause,
               "the server %s has lost the data of the process group, probably in a restart. Start "
               "all ranks again from a checkpoint",
-              membership_report_loss(&comm->membership, address));
+              notices_report_loss(&comm->notices, address));
     return cannot_finish(comm, GF_UNAVAILABLE, cause.text, error);
 }
 
@@ -71,15 +71,15 @@ static gf_code calls_differ(gf_comm *comm, gf_error *error)
 {
     const gf_collective *collective = oldest_collective(comm);
     struct words calls = {""};
-    membership_put_call(&comm->membership, comm->group.rank, collective->signature.description);
+    notices_put_call(&comm->notices, comm->group.rank, collective->signature.description);
     for (size_t i = 0; i < comm->machine.n; i++) {
         const struct neighbour *follower = &comm->machine.neighbours[i];
         struct signature theirs;
         memcpy(&theirs, neighbour_entry(follower, comm->retired), sizeof theirs);
         theirs.description[DESCRIPTION_BYTES - 1] = '\0';
-        membership_put_call(&comm->membership, follower->rank, theirs.description);
+        notices_put_call(&comm->notices, follower->rank, theirs.description);
     }
-    membership_name_calls(&comm->membership, &calls);
+    notices_name_calls(&comm->notices, &calls);
     return report(error, GF_CONFLICT,
                   "the ranks make different calls in collective %" PRIu64 ": %s",
                   collective->number, calls.text);
@@ -127,7 +127,7 @@ static bool crosses_machines(const struct comm_group *group, const gf_segment *s
 {
     if (segment->source == GF_ALL_RANKS || segment->target == GF_ALL_RANKS)
         return group->workers > 1;
-    return group->members[segment->source].worker != group->members[segment->target].worker;
+    return group->ranks[segment->source].worker != group->ranks[segment->target].worker;
 }
 
 static gf_code issue_data(gf_comm *comm, struct transfer *transfer, bool *is_issued,
@@ -357,7 +357,7 @@ static gf_code check_timeout(gf_comm *comm, uint64_t waited_ms, gf_error *error)
 static gf_code supervise(gf_comm *comm, gf_error *error)
 {
     const struct neighbour *neighbour = awaited_neighbour(comm);
-    struct membership_status status;
+    struct notices_status status;
     if (neighbour != NULL && neighbour->has_ended) {
         gf_error *said = neighbour->mailbox != NULL ? &neighbour->mailbox->failure : NULL;
         if (said != NULL && said->code != GF_OK)
@@ -371,7 +371,7 @@ static gf_code supervise(gf_comm *comm, gf_error *error)
     comm->checked_ms = now_ms;
     publish_stall(comm);
     if (!is_leader_waiting(comm)) {
-        membership_check(&comm->membership, comm->completed, &status);
+        notices_check(&comm->notices, comm->completed, &status);
         if (status.lost[0] != '\0')
             return server_was_lost(comm, status.lost, error);
         if (status.left_rank != GF_ALL_RANKS)

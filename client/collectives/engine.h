@@ -14,7 +14,7 @@
  * What can go wrong:
  *   2  a follower has ended, or makes a different call
  *   3  a connection is lost: its requests are repeated, and nothing fails
- *   3  the calls differ, a server has restarted, or a rank has left (membership.h)
+ *   3  the calls differ, a server has restarted, or a rank has left (notices.h)
  *   3  no chunk has ended for the timeout
  * The first failure ends the thread, and is the outcome of all collectives that are not
  * complete. */
@@ -22,7 +22,7 @@
 
 #include "collectives/calls.h"
 #include "collectives/lanes.h"
-#include "collectives/membership.h"
+#include "collectives/notices.h"
 
 /* What the oldest collective waits for. */
 struct stall {
@@ -49,7 +49,7 @@ struct gf_comm {
     /* Only the engine uses the following fields, until its thread has ended. */
     struct shards shards;
     struct comm_machine machine;
-    struct membership membership;
+    struct notices notices;
     struct buckets buckets;
     struct lanes lanes;
     struct calls calls;
@@ -63,7 +63,7 @@ struct gf_comm {
     uint64_t completed;       /* collectives */
     size_t in_flight;         /* chunks that lanes have not done */
     uint64_t progress_ms;     /* when a chunk has last ended, or a first collective has come */
-    uint64_t checked_ms;      /* when the membership table was last read */
+    uint64_t checked_ms;      /* when the notice table was last read */
 };
 
 /* Starts the thread of a communicator whose other parts are ready. */

@@ -42,16 +42,16 @@ static gf_code group_check(const gf_comm_options *options, gf_error *error)
 
 static void group_add(struct comm_group *group, uint32_t rank, const gf_comm_rank *given)
 {
-    struct group_member *member = &group->members[rank];
-    *member = (struct group_member){.id = given->id, .machine = given->machine};
-    snprintf(member->host, sizeof member->host, "%s", given->host != NULL ? given->host : "");
+    struct group_rank *entry = &group->ranks[rank];
+    *entry = (struct group_rank){.id = given->id, .machine = given->machine};
+    snprintf(entry->host, sizeof entry->host, "%s", given->host != NULL ? given->host : "");
     uint32_t first = 0;
-    while (group->members[first].machine != member->machine)
+    while (group->ranks[first].machine != entry->machine)
         first++;
-    member->is_leader = first == rank;
-    member->worker = member->is_leader ? group->workers++ : group->members[first].worker;
+    entry->is_leader = first == rank;
+    entry->worker = entry->is_leader ? group->workers++ : group->ranks[first].worker;
     if (rank == group->rank) {
-        group->worker = member->worker;
+        group->worker = entry->worker;
         group->leader = first;
     }
 }
@@ -64,8 +64,8 @@ gf_code group_init(struct comm_group *group, const gf_comm_options *options, gf_
         return code;
     snprintf(group->job, sizeof group->job, "%s", options->job);
     snprintf(group->name, sizeof group->name, "%s", options->name);
-    group->members = calloc(group->size, sizeof *group->members);
-    if (group->members == NULL)
+    group->ranks = calloc(group->size, sizeof *group->ranks);
+    if (group->ranks == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for the ranks");
     for (uint32_t rank = 0; rank < group->size; rank++) {
         const gf_comm_rank alone = {.machine = rank, .id = rank};
@@ -78,34 +78,33 @@ gf_code group_init(struct comm_group *group, const gf_comm_options *options, gf_
 
 void group_free(struct comm_group *group)
 {
-    free(group->members);
+    free(group->ranks);
 }
 
 bool group_is_local(const struct comm_group *group, uint32_t rank)
 {
-    return rank == GF_ALL_RANKS || group->members[rank].worker == group->worker;
+    return rank == GF_ALL_RANKS || group->ranks[rank].worker == group->worker;
 }
 
-static void name_host(const struct group_member *member, struct words *words)
+static void name_host(const struct group_rank *entry, struct words *words)
 {
-    if (member->host[0] != '\0')
-        words_add(words, " on %s", member->host);
+    if (entry->host[0] != '\0')
+        words_add(words, " on %s", entry->host);
 }
 
 void group_name_rank(const struct comm_group *group, uint32_t rank, struct words *words)
 {
-    words_add(words, "rank %" PRIu32, group->members[rank].id);
-    name_host(&group->members[rank], words);
+    words_add(words, "rank %" PRIu32, group->ranks[rank].id);
+    name_host(&group->ranks[rank], words);
 }
 
 void group_name_worker(const struct comm_group *group, uint32_t worker, struct words *words)
 {
-    const struct group_member *last = NULL;
+    const struct group_rank *last = NULL;
     for (uint32_t rank = 0; rank < group->size; rank++) {
-        if (group->members[rank].worker == worker) {
-            words_add(words, "%s%" PRIu32, last == NULL ? "rank " : " or ",
-                      group->members[rank].id);
-            last = &group->members[rank];
+        if (group->ranks[rank].worker == worker) {
+            words_add(words, "%s%" PRIu32, last == NULL ? "rank " : " or ", group->ranks[rank].id);
+            last = &group->ranks[rank];
         }
     }
     if (last != NULL)

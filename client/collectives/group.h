@@ -5,7 +5,7 @@
 #include "collectives/sizes.h"
 #include "gradfold/communicator.h"
 
-struct group_member {
+struct group_rank {
     uint32_t id;
     uint32_t machine;
     uint32_t worker;
@@ -22,7 +22,7 @@ struct comm_group {
     uint32_t worker;     /* the worker to which this rank belongs */
     uint32_t leader;     /* the rank that leads this machine */
     uint32_t local_size; /* ranks on this machine */
-    struct group_member *members;
+    struct group_rank *ranks;
 };
 
 /* A string builder for error messages. Text that does not fit is truncated. */

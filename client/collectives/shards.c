@@ -110,8 +110,8 @@ static gf_code shards_add(struct shards *shards, const gf_comm_server *server, u
     shard->is_summing = is_summing;
     shard->worker = GF_NO_MACHINE;
     for (uint32_t rank = 0; rank < group->size && server->machine != GF_NO_MACHINE; rank++)
-        if (group->members[rank].machine == server->machine)
-            shard->worker = group->members[rank].worker;
+        if (group->ranks[rank].machine == server->machine)
+            shard->worker = group->ranks[rank].worker;
     if (server->token != NULL)
         options.token = server->token;
     gf_code code = client_open(shard->address, &options, &shard->control, error);
@@ -273,7 +273,7 @@ static struct shard *local_server_of_chunk(const struct shards *shards, const st
     const uint32_t rank = plan->locality == LOCALITY_AT_SOURCE ? segment->source : segment->target;
     if (!shards->has_local_servers || plan->locality == LOCALITY_ANYWHERE || rank == GF_ALL_RANKS)
         return NULL;
-    return local_server_of_worker(shards, shards->group->members[rank].worker);
+    return local_server_of_worker(shards, shards->group->ranks[rank].worker);
 }
 
 static bool ring_create(struct slot_ring *ring, const struct shards *shards, struct shard *shard,

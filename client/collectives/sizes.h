@@ -20,6 +20,6 @@ enum {
     COMM_NAME_MAX = 128,
     BUCKET_NAME_MAX = 64,
     PART_NAME_BYTES = 256,
-    TICK_MS = 200,    /* a rank reads the membership table after this time without progress */
+    TICK_MS = 200,    /* a rank reads the notice table after this time without progress */
     CONTROL_MS = 5000 /* the timeout of a request that no collective depends on */
 };

@@ -28,7 +28,7 @@ static void write_notice(struct text *out, const struct job *job)
         text_string(out, "notice", notice->data);
 }
 
-/* Writes the members that the list of jobs and the description of one job share. */
+/* Writes the fields that the list of jobs and the description of one job share. */
 static void write_part(struct text *out, const struct core *core, const struct part *part,
                        const struct activity *activity, uint64_t now_ms)
 {
@@ -143,12 +143,13 @@ static void write_missing(struct text *out, const struct part *part, uint64_t no
 {
     const char *separator = "";
     text_add(out, ",\"missing\":[");
-    for (const struct member *m = part->members; m < part->members + part->n_members; m++) {
-        if (!round_worker_missing(round_open(part), m->worker))
+    for (const struct pusher *pusher = part->pushers; pusher < part->pushers + part->n_pushers;
+         pusher++) {
+        if (!round_worker_missing(round_open(part), pusher->worker))
             continue;
-        text_format(out, "%s{\"worker\":%u", separator, m->worker);
-        text_string(out, "host", m->host);
-        text_number(out, "silent_ms", age_at(now_ms, m->heard_ms));
+        text_format(out, "%s{\"worker\":%u", separator, pusher->worker);
+        text_string(out, "host", pusher->host);
+        text_number(out, "silent_ms", age_at(now_ms, pusher->heard_ms));
         text_add(out, "}");
         separator = ",";
     }

@@ -25,7 +25,7 @@ enum round_state { /* numbered as on the wire */
 };
 
 /* A worker that has offered pushes. Nothing in the core depends on it. */
-struct member {
+struct pusher {
     uint32_t worker;
     char host[LIMIT_HOST + 1]; /* name of the worker's host; "": its client has not told it */
     uint64_t heard_ms;         /* when the worker offered its last push */

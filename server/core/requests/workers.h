@@ -1,4 +1,4 @@
-/* The membership of an elastic job: workers join, leave, and get the answers to their claims. */
+/* The workers of an elastic job: they join, leave, and get the answers to their claims. */
 #pragma once
 
 #include "core/elastic/elastic_job.h"

@@ -128,14 +128,14 @@ enum code part_create(const struct part_spec *spec, struct part **part, struct e
     list_init(&p->values);
     p->name = strdup(spec->name);
     p->retired_pushes = calloc(p->rules.world_size, sizeof *p->retired_pushes);
-    p->members = calloc(part_traced_workers(p), sizeof *p->members);
-    if (p->name == NULL || p->retired_pushes == NULL || p->members == NULL ||
+    p->pushers = calloc(part_traced_workers(p), sizeof *p->pushers);
+    if (p->name == NULL || p->retired_pushes == NULL || p->pushers == NULL ||
         !build_tape(p, spec) || !build_chunks(p, spec)) {
         part_unref(p);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
     p->list_bytes += p->rules.world_size * sizeof *p->retired_pushes +
-                     part_traced_workers(p) * sizeof *p->members;
+                     part_traced_workers(p) * sizeof *p->pushers;
     *part = p;
     return CODE_OK;
 }
@@ -250,7 +250,7 @@ void part_unref(struct part *part)
         part->free_elastic_job(part->elastic);
     free(part->chunk_begins);
     free((void *)(uintptr_t)part->placement.servers);
-    free(part->members);
+    free(part->pushers);
     free(part->name);
     job_unref(part->job);
     free(part);

@@ -132,8 +132,8 @@ struct part {
     unsigned refs; /* references from the core, pushes, pulls, folds and readers */
 
     struct retired_push *retired_pushes; /* one for each worker */
-    struct member *members; /* the first TRACED_WORKERS workers that have offered a push */
-    uint32_t n_members;
+    struct pusher *pushers; /* the first TRACED_WORKERS workers that have offered a push */
+    uint32_t n_pushers;
     uint64_t next_norms_ms; /* the first round that begins from then on gets norms */
 };
 
@@ -143,7 +143,7 @@ static inline bool part_takes_partial_sums(const struct part *part)
     return part->kind == PART_GRADIENTS || part->kind == PART_GRADIENT_SHARD;
 }
 
-/* The number of workers that part.members and the traces of a round have room for. */
+/* The number of workers that part.pushers and the traces of a round have room for. */
 static inline uint32_t part_traced_workers(const struct part *part)
 {
     return part->rules.world_size < TRACED_WORKERS ? part->rules.world_size : TRACED_WORKERS;

@@ -116,15 +116,15 @@ void traces_heard(struct part *part, const struct peer *peer, uint32_t worker, u
 {
     decide_on_norms(round_open(part)->traces, part, now_ms);
     uint32_t i = worker; /* the worker's index if all workers come in their order */
-    if (i >= part->n_members || part->members[i].worker != worker)
-        for (i = 0; i < part->n_members && part->members[i].worker != worker;)
+    if (i >= part->n_pushers || part->pushers[i].worker != worker)
+        for (i = 0; i < part->n_pushers && part->pushers[i].worker != worker;)
             i++;
     if (i == part_traced_workers(part))
         return;
-    part->n_members += i == part->n_members;
-    part->members[i].worker = worker;
-    part->members[i].heard_ms = now_ms;
-    memcpy(part->members[i].host, peer->host, sizeof peer->host);
+    part->n_pushers += i == part->n_pushers;
+    part->pushers[i].worker = worker;
+    part->pushers[i].heard_ms = now_ms;
+    memcpy(part->pushers[i].host, peer->host, sizeof peer->host);
 }
 
 void traces_push(struct traces *traces, struct push *push, uint64_t now_ms)

@@ -13,7 +13,7 @@ void traces_free(struct traces *traces);            /* NULL is allowed */
 /* Returns the place of the worker in traces.workers, or TRACED_WORKERS if it has none. */
 uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t worker);
 
-/* The peer has offered a push as this worker: updates part.members. */
+/* The peer has offered a push as this worker: updates part.pushers. */
 void traces_heard(struct part *part, const struct peer *peer, uint32_t worker, uint64_t now_ms);
 
 /* The push is added to its round. Takes its scalars, unless there is no memory for them. */

@@ -1,4 +1,4 @@
-/* Tests client/collectives/calls.c, collective.c, comm.c, engine.c, group.c, lanes.c, machine.c, plan.c, membership.c, shards.c,
+/* Tests client/collectives/calls.c, collective.c, comm.c, engine.c, group.c, lanes.c, machine.c, plan.c, notices.c, shards.c,
  * client/collectives/transfer.c. */
 /* The servers are real. Each rank is a thread, so that sanitizers see both sides of a mailbox. All
  * values are small integers, whose sums need no oracle but arithmetic. The machines of a trial have

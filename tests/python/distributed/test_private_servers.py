@@ -33,8 +33,8 @@ def is_running(pid):
 
 
 def own_server():
-    members = internals.backend_of(dist.group.WORLD).members
-    return members.servers.of_machine[members.machines[members.me]]
+    topology = internals.backend_of(dist.group.WORLD).topology
+    return topology.servers.of_machine[topology.machines[topology.me]]
 
 
 def own_folder():

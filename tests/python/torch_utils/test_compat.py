@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 def uses_of_a_group(rank):
     world = dist.group.WORLD
-    assert dist.get_backend() == "gradfold" and world._get_backend(torch.device("cpu")).members
+    assert dist.get_backend() == "gradfold" and world._get_backend(torch.device("cpu")).topology
     world.allreduce(total := torch.ones(1)).wait()
     world.barrier().wait()
     world.monitored_barrier(datetime.timedelta(seconds=ranks.SECONDS))

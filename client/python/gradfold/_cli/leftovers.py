@@ -48,15 +48,17 @@ def find(variable: str, workers: Collection[int] = ()) -> set[int]:
     """
     if os.path.realpath("/proc/self") != f"/proc/{os.getpid()}":  # a different PID namespace's
         return set()
-    parents, members = {}, set()
+    parents, processes = {}, set()
     for process_id in map(int, filter(str.isdecimal, os.listdir("/proc"))):
         if relatives := _parent_and_session(process_id):
             parents[process_id], session = relatives
             if session in workers or _has_variable(process_id, variable):
-                members.add(process_id)
-    while children := {child for child, parent in parents.items() if parent in members} - members:
-        members |= children
-    return members
+                processes.add(process_id)
+    while (
+        children := {child for child, parent in parents.items() if parent in processes} - processes
+    ):
+        processes |= children
+    return processes
 
 
 def send(processes: Iterable[int], number: int) -> None:

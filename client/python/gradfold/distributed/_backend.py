@@ -22,7 +22,7 @@ from gradfold._util import env
 from gradfold._util.failing import is_failing
 from gradfold.distributed import _collectives as collectives
 from gradfold.distributed import _private_servers
-from gradfold.distributed._bootstrap import GroupKind, Members, rendezvous
+from gradfold.distributed._bootstrap import GroupKind, Topology, rendezvous
 from gradfold.distributed._collectives import Operation, Tensors
 from gradfold.distributed._comm_hook import watch_ddp, why_nothing_is_compressed
 from gradfold.distributed._compression import Bucket, chosen_compression
@@ -56,16 +56,16 @@ def create(options: compat.BackendOptions) -> "Backend":
     _watch_fsdp2()
     if multiprocessing.parent_process():  # a rank that multiprocessing has forked skips atexit
         multiprocessing.util.Finalize(None, _shutdown_all, exitpriority=0)
-    world = _members_of_world() if kind is GroupKind.SUBGROUP else None
-    members = rendezvous(options.store, options.group_rank, ranks, seconds, kind, world)
-    return Backend(members, seconds, kind, owns_servers=world is None)
+    world = _topology_of_world() if kind is GroupKind.SUBGROUP else None
+    topology = rendezvous(options.store, options.group_rank, ranks, seconds, kind, world)
+    return Backend(topology, seconds, kind, owns_servers=world is None)
 
 
-def _members_of_world() -> Members | None:
+def _topology_of_world() -> Topology | None:
     """Returns None if the default group has a different backend."""
     backends = (backend for backend in _open_backends if backend.process == os.getpid())
     return next(
-        (backend.members for backend in backends if backend.kind is GroupKind.DEFAULT), None
+        (backend.topology for backend in backends if backend.kind is GroupKind.DEFAULT), None
     )
 
 
@@ -133,14 +133,14 @@ def _only(tensors: Sequence[T]) -> T:
 class Backend(compat.Backend):
     """One process group. The names of the methods are those of c10d's Backend."""
 
-    def __init__(self, members: Members, seconds: float, kind: GroupKind, owns_servers: bool):
-        super().__init__(members.me, len(members.ranks))
-        self.members = members
+    def __init__(self, topology: Topology, seconds: float, kind: GroupKind, owns_servers: bool):
+        super().__init__(topology.me, len(topology.ranks))
+        self.topology = topology
         self.process = os.getpid()
         self.models = itertools.count(1)  # numbers for those that get a hook
-        self._size = len(members.ranks)
+        self._size = len(topology.ranks)
         self.kind, self._owns_servers = kind, owns_servers
-        self._group = Group(members, seconds, is_shown=kind is GroupKind.DEFAULT)
+        self._group = Group(topology, seconds, is_shown=kind is GroupKind.DEFAULT)
         self._queue = WorkQueue(self._leave)
         self._p2p = PointToPoint(self._group)
         self._is_ending = False
@@ -181,13 +181,13 @@ class Backend(compat.Backend):
             self._queue.join()
             if self.kind is GroupKind.DEFAULT:
                 self._end_job()
-            if self.members.servers and self._owns_servers:
-                self.members.servers.close()
+            if self.topology.servers and self._owns_servers:
+                self.topology.servers.close()
 
     def _end_job(self) -> None:
-        if not self.members.servers:
+        if not self.topology.servers:
             self._group.end_job()
-        if self.members.me == 0 and chosen_compression() != "none" and not is_failing():
+        if self.topology.me == 0 and chosen_compression() != "none" and not is_failing():
             if reason := why_nothing_is_compressed():
                 logger.warning("%s has had no effect: %s", env.COMPRESSION, reason)
 

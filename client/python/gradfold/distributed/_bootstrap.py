@@ -52,7 +52,7 @@ class GroupKind(enum.Enum):
     SEPARATE = enum.auto()  # another world with its own ranks, as tools for RL create
 
 
-class Members(NamedTuple):
+class Topology(NamedTuple):
     """Lists have an entry for each rank of the group.
 
     Attributes:
@@ -73,8 +73,8 @@ class Members(NamedTuple):
     servers: PrivateServers | None = None
     main: PrivateServer | None = None
 
-    def subset(self, ranks: Sequence[int], suffix: str) -> "Members":
-        """Returns the members of a child group. Takes ranks of this group, among them `me`."""
+    def subset(self, ranks: Sequence[int], suffix: str) -> "Topology":
+        """Returns the topology of a child group. Takes ranks of this group, among them `me`."""
         return self._replace(
             me=ranks.index(self.me),
             ranks=[self.ranks[rank] for rank in ranks],
@@ -205,12 +205,12 @@ def rendezvous(
     ranks: Sequence[int],
     seconds: float,
     kind: GroupKind,
-    world: Members | None,
-) -> Members:
+    world: Topology | None,
+) -> Topology:
     """Waits for all ranks of the group. Raises Failure, at the latest after `seconds`.
 
     Args:
-        world: For a subgroup, the members of the default group, if that has this backend.
+        world: For a subgroup, the topology of the default group, if that has this backend.
     """
     exchange = _Exchange(store, me, ranks, seconds)
     servers = world.servers if world else None
@@ -229,17 +229,17 @@ def rendezvous(
             exchange.put("choice", _choose(exchange.invite(hello), kind, world))
         else:
             exchange.join(hello)
-        members = Members(me, list(ranks), **exchange.get("choice", 0))
+        topology = Topology(me, list(ranks), **exchange.get("choice", 0))
         if not (servers or hello.has_named_server):
-            servers = _start_private_servers(exchange, members)
+            servers = _start_private_servers(exchange, topology)
     except (errors.Error, OSError, ValueError) as error:
         raise exchange.fail(error) from error
-    main = servers.of_machine[members.machines[0]] if servers else None
-    return members._replace(servers=servers, main=main)
+    main = servers.of_machine[topology.machines[0]] if servers else None
+    return topology._replace(servers=servers, main=main)
 
 
-def _choose(hellos: list[_Hello], kind: GroupKind, world: Members | None) -> dict[str, Any]:
-    """Chooses the job. Returns the fields of `Members` that are equal on all ranks."""
+def _choose(hellos: list[_Hello], kind: GroupKind, world: Topology | None) -> dict[str, Any]:
+    """Chooses the job. Returns the fields of `Topology` that are equal on all ranks."""
     without_server = [hello.host for hello in hellos if not hello.has_named_server]
     if 0 < len(without_server) < len(hellos):
         raise ValueError(
@@ -264,29 +264,29 @@ def _choose(hellos: list[_Hello], kind: GroupKind, world: Members | None) -> dic
     }
 
 
-def _start_private_servers(exchange: _Exchange, members: Members) -> PrivateServers:
+def _start_private_servers(exchange: _Exchange, topology: Topology) -> PrivateServers:
     """Starts a private server on each machine, and connects to all of them."""
-    first_ranks = [members.machines.index(machine) for machine in dict.fromkeys(members.machines)]
-    own_first_rank = members.machines.index(members.machines[members.me])
-    servers = PrivateServers(members.ranks[members.me])
-    exchange.find_death = functools.partial(servers.find_death, members.machines, members.ranks)
+    first_ranks = [topology.machines.index(machine) for machine in dict.fromkeys(topology.machines)]
+    own_first_rank = topology.machines.index(topology.machines[topology.me])
+    servers = PrivateServers(topology.ranks[topology.me])
+    exchange.find_death = functools.partial(servers.find_death, topology.machines, topology.ranks)
     exchange.limit_wait(_START_SECONDS)
     try:
-        if members.me == own_first_rank:
-            exchange.put("offer", servers.start(members.job, needs_tcp=len(first_ranks) > 1))
+        if topology.me == own_first_rank:
+            exchange.put("offer", servers.start(topology.job, needs_tcp=len(first_ranks) > 1))
         for rank in first_ranks:
             offer = Offer(*exchange.get("offer", rank))
             servers.connect(
-                members.machines[rank], members.hosts[rank], offer, rank == own_first_rank
+                topology.machines[rank], topology.hosts[rank], offer, rank == own_first_rank
             )
         exchange.put("connected", True)
-        for rank in range(len(members.ranks)):
+        for rank in range(len(topology.ranks)):
             exchange.get("connected", rank)
-        if members.me == own_first_rank:
+        if topology.me == own_first_rank:
             exchange.put("offer", None)  # whoever reaches the store later gets no token
         exchange.put("done", True)
-        if members.me == 0:  # the store may be in this process, which may end at once
-            for rank in range(len(members.ranks)):
+        if topology.me == 0:  # the store may be in this process, which may end at once
+            for rank in range(len(topology.ranks)):
                 exchange.get("done", rank)
     except BaseException:
         servers.close()

@@ -108,7 +108,7 @@ def _call(name: str, tensors: Tensors, *details: object) -> str:
 
 
 def _root(group: Group, rank: int) -> str:
-    return f"root {group.members.ranks[rank]}"
+    return f"root {group.topology.ranks[rank]}"
 
 
 # -- Reductions -----------------------------------------------------------------------------------
@@ -364,8 +364,8 @@ def all_to_all(group: Group, outputs: Tensors, inputs: Tensors) -> None:
         sent, expected = table[source][target], table[target][size + source]
         if sent != expected:
             raise Failure(
-                f"cannot finish {call}: {group.members.describe(source)} sends {sent} "
-                f"bytes to {group.members.describe(target)}, which expects {expected}"
+                f"cannot finish {call}: {group.topology.describe(source)} sends {sent} "
+                f"bytes to {group.topology.describe(target)}, which expects {expected}"
             )
     sent_rows = [flat(tensor) for tensor in inputs]
     rows = [_landing(output, sent_rows) for output in outputs]

@@ -25,7 +25,7 @@ from gradfold._client.communicator import (
 )
 from gradfold._torch_utils.streams import SharedBuffer
 from gradfold.distributed import _arithmetic
-from gradfold.distributed._bootstrap import PREFIX, Members
+from gradfold.distributed._bootstrap import PREFIX, Topology
 from gradfold.distributed._compression import Bucket
 from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
 
@@ -48,31 +48,31 @@ class Group:
     """
 
     def __init__(
-        self, members: Members, seconds: float, is_shown: bool, parent: Members | None = None
+        self, topology: Topology, seconds: float, is_shown: bool, parent: Topology | None = None
     ) -> None:
-        self.members, self.seconds = members, seconds
+        self.topology, self.seconds = topology, seconds
         self.calls = 0
         self.stop = threading.Event()
         self.in_buffers = collections.deque[tuple[SharedBuffer, list[Callable[[], None]]]]()
-        self.me, self.all = members.me, range(len(members.ranks))
-        worker_of = {rank: i for i, local in enumerate(members.workers()) for rank in local}
+        self.me, self.all = topology.me, range(len(topology.ranks))
+        worker_of = {rank: i for i, local in enumerate(topology.workers()) for rank in local}
         try:
             self._communicator = Communicator(
-                members.job,
-                PREFIX + members.name,
+                topology.job,
+                PREFIX + topology.name,
                 self.me,
                 len(self.all),
-                address=members.client().address,
-                token=members.main.token if members.main else None,
-                private_server=members.main is not None,
-                ranks=[Rank(worker_of[r], members.ranks[r], members.hosts[r]) for r in self.all],
-                servers=() if parent else _shard_servers(members, worker_of),
+                address=topology.client().address,
+                token=topology.main.token if topology.main else None,
+                private_server=topology.main is not None,
+                ranks=[Rank(worker_of[r], topology.ranks[r], topology.hosts[r]) for r in self.all],
+                servers=() if parent else _shard_servers(topology, worker_of),
                 parent=PREFIX + parent.name if parent else None,
                 shown=is_shown,
             )
         except errors.Error as error:
             self._check_alive("the creation of a process group")
-            who = members.describe(members.me)
+            who = topology.describe(topology.me)
             raise Failure(f"{who} cannot connect to the servers of the group: {error}") from error
 
     def leave(self) -> None:
@@ -84,15 +84,15 @@ class Group:
     def end_job(self) -> None:
         """Marks the job as ended, so the server may reclaim its memory."""
         with _best_effort():
-            self.members.client().end_job(self.members.job, CALL_SECONDS)
+            self.topology.client().end_job(self.topology.job, CALL_SECONDS)
 
     def show(self, text: str | None) -> None:
         """Puts a warning on the dashboard of the job, or removes it."""
         with _best_effort():
-            self.members.show(text)
+            self.topology.show(text)
 
     def wait(self, call: str, seconds: float) -> Wait:
-        return Wait(self.members.describe(self.members.me), call, seconds, self.stop, self.show)
+        return Wait(self.topology.describe(self.topology.me), call, seconds, self.stop, self.show)
 
     # -- Submitting. `memory` is kept alive until the collective is complete ----------------------
 
@@ -143,7 +143,7 @@ class Group:
                 self._check_alive(call)
             if not (self.stop.is_set() or is_quiet):
                 with _best_effort():
-                    self.members.show(str(error), if_absent=True)
+                    self.topology.show(str(error), if_absent=True)
             raise Failure(str(error)) from None
 
     def _watch(self, collective: Collective, call: str, is_quiet: bool) -> None:
@@ -170,11 +170,11 @@ class Group:
 
     def _check_alive(self, call: str) -> None:
         """Raises Failure if a private server or one of its ranks has died."""
-        members = self.members
-        if members.servers and (
-            death := members.servers.find_death(members.machines, members.ranks)
+        topology = self.topology
+        if topology.servers and (
+            death := topology.servers.find_death(topology.machines, topology.ranks)
         ):
-            raise Failure(f"{members.describe(self.me)} cannot finish {call}: {death}") from None
+            raise Failure(f"{topology.describe(self.me)} cannot finish {call}: {death}") from None
 
 
 class Pending:
@@ -189,12 +189,12 @@ class Pending:
         self._group.complete(self._collective, self._call, is_quiet)
 
 
-def _shard_servers(members: Members, worker_of: dict[int, int]) -> list[ShardServer]:
+def _shard_servers(topology: Topology, worker_of: dict[int, int]) -> list[ShardServer]:
     """Returns the private servers of a group's machines, if the group has several machines."""
-    workers = {machine: worker_of[rank] for rank, machine in enumerate(members.machines)}
-    if not members.servers or len(workers) == 1:
+    workers = {machine: worker_of[rank] for rank, machine in enumerate(topology.machines)}
+    if not topology.servers or len(workers) == 1:
         return []
-    servers = members.servers.of_machine
+    servers = topology.servers.of_machine
     return [
         ShardServer(servers[machine].client.address, servers[machine].token, machine=worker)
         for machine, worker in workers.items()

@@ -31,9 +31,9 @@ class _Route:
     def transfer(self, data: torch.Tensor) -> None:
         """Sends a flat tensor, or fills it. Only the sender has a timeout."""
         if self._pair is None:
-            parent = self._group.members
-            members = parent.subset(self._ranks, "{}-{}".format(*self._ranks))
-            self._pair = Group(members, math.inf, is_shown=False, parent=parent)
+            parent = self._group.topology
+            topology = parent.subset(self._ranks, "{}-{}".format(*self._ranks))
+            self._pair = Group(topology, math.inf, is_shown=False, parent=parent)
             self._pair.stop = self._stop
         is_receiver = self._pair.me == 1
         segment = Segment(0, 1, data.nbytes, data.data_ptr(), data.data_ptr())
@@ -94,7 +94,7 @@ class PointToPoint:
             nonlocal wait
             if wait is None:
                 wait = group.wait(f"recv({tensor.nbytes} bytes, tag {tag})", group.seconds)
-            wait.tick(lambda: "any rank" if source is None else group.members.describe(source))
+            wait.tick(lambda: "any rank" if source is None else group.topology.describe(source))
 
         def give_up(error: Failure) -> bool:
             """The next message is for the next recv(), unless this one has just got it."""
@@ -187,7 +187,7 @@ class PointToPoint:
 
     def _fill(self, recv: _PendingRecv, data: torch.Tensor) -> None:
         if data.nbytes != recv.tensor.nbytes:
-            describe = self._group.members.describe
+            describe = self._group.topology.describe
             raise Failure(
                 f"{describe(self._group.me)} cannot finish recv({recv.tensor.nbytes} "
                 f"bytes, tag {recv.tag}): {describe(recv.work.source)} has sent "

@@ -16,7 +16,7 @@ from gradfold._torch_utils import internals
 @functools.cache  # once in a process
 def install() -> None:
     internals.redirect_new_groups(_choose)
-    internals.split_groups_by_hand(lambda group: hasattr(internals.backend_of(group), "members"))
+    internals.split_groups_by_hand(lambda group: hasattr(internals.backend_of(group), "topology"))
 
 
 def _choose(backend: str, ranks: list[int]) -> tuple[str, str] | None:
@@ -25,7 +25,7 @@ def _choose(backend: str, ranks: list[int]) -> tuple[str, str] | None:
     if "gradfold" not in names or not ranks or len(ranks) == dist.get_world_size():
         return None
     assert dist.group.WORLD is not None
-    world = getattr(internals.backend_of(dist.group.WORLD), "members", None)
+    world = getattr(internals.backend_of(dist.group.WORLD), "topology", None)
     if world is None or len({world.machines[rank] for rank in ranks}) > 1:
         return None
     # After a restart, torchrun's store still has the addresses of dead ranks. A prefix hides them.

@@ -1,4 +1,4 @@
-#include "collectives/membership.h"
+#include "collectives/notices.h"
 
 #include <stdio.h>
 #include <stdlib.h>
@@ -16,63 +16,61 @@ enum {
     NAMED_RANKS_MAX = 8
 };
 
-static gf_client *main_client(const struct membership *membership)
+static gf_client *main_client(const struct notices *notices)
 {
-    return membership->shards->list[MAIN_SHARD].control;
+    return notices->shards->list[MAIN_SHARD].control;
 }
 
-gf_code membership_init(struct membership *membership, const struct shards *shards,
-                        const char *parent, gf_error *error)
+gf_code notices_init(struct notices *notices, const struct shards *shards, const char *parent,
+                     gf_error *error)
 {
-    *membership = (struct membership){.shards = shards};
-    snprintf(membership->owner, sizeof membership->owner, "%s",
-             parent ? parent : shards->group->name);
-    snprintf(membership->part, sizeof membership->part, "%s.membership", membership->owner);
+    *notices = (struct notices){.shards = shards};
+    snprintf(notices->owner, sizeof notices->owner, "%s", parent ? parent : shards->group->name);
+    snprintf(notices->part, sizeof notices->part, "%s.notices", notices->owner);
     gf_spec *spec = gf_spec_new(shards->group->job, 1);
     if (spec == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a part");
-    gf_spec_set_part(spec, &(gf_part){.name = membership->part}, true);
+    gf_spec_set_part(spec, &(gf_part){.name = notices->part}, true);
     gf_spec_set_durability(spec, GF_IN_MEMORY);
     gf_spec_set_retain_rounds(spec, 1);
     const gf_code code =
-        gf_job_create(main_client(membership), spec, GF_DEFAULT_TIMEOUT, NULL, NULL, error);
+        gf_job_create(main_client(notices), spec, GF_DEFAULT_TIMEOUT, NULL, NULL, error);
     gf_spec_free(spec);
     return code;
 }
 
-static gf_code membership_put(const struct membership *membership, const char *key,
-                              const char *value)
+static gf_code notices_put(const struct notices *notices, const char *key, const char *value)
 {
     const gf_key_args put = {.size = sizeof put,
-                             .job = membership->shards->group->job,
-                             .part = &(gf_part){.name = membership->part},
+                             .job = notices->shards->group->job,
+                             .part = &(gf_part){.name = notices->part},
                              .key = key,
                              .timeout_ms = CONTROL_MS};
-    return gf_put(main_client(membership), &put, value, true, NULL); /* the first value stays */
+    return gf_put(main_client(notices), &put, value, true, NULL); /* the first value stays */
 }
 
 /* kind: "left" or "call" */
-static gf_code put_of_rank(const struct membership *membership, const char *kind, uint32_t rank,
+static gf_code put_of_rank(const struct notices *notices, const char *kind, uint32_t rank,
                            const char *value)
 {
-    const struct comm_group *group = membership->shards->group;
+    const struct comm_group *group = notices->shards->group;
     char key[KEY_BYTES];
-    snprintf(key, sizeof key, "%s/%s/%" PRIu32, group->name, kind, group->members[rank].id);
-    return membership_put(membership, key, value);
+    snprintf(key, sizeof key, "%s/%s/%" PRIu32, group->name, kind, group->ranks[rank].id);
+    return notices_put(notices, key, value);
 }
 
 /* Reads the keys of one kind. Replaces *keys on success. */
-static gf_code read_of_ranks(const struct membership *membership, const char *kind, gf_keys **keys)
+static gf_code read_of_ranks(const struct notices *notices, const char *kind, gf_keys **keys)
 {
     char prefix[KEY_BYTES];
     gf_keys *newer = NULL;
-    snprintf(prefix, sizeof prefix, "%s/%s/", membership->shards->group->name, kind);
+    snprintf(prefix, sizeof prefix, "%s/%s/", notices->shards->group->name, kind);
     const gf_key_args read = {.size = sizeof read,
-                              .job = membership->shards->group->job,
-                              .part = &(gf_part){.name = membership->part},
+                              .job = notices->shards->group->job,
+                              .part = &(gf_part){.name = notices->part},
                               .key = prefix,
                               .timeout_ms = CONTROL_MS};
-    const gf_code code = gf_read(main_client(membership), &read, &newer, NULL);
+    const gf_code code = gf_read(main_client(notices), &read, &newer, NULL);
     if (code == GF_OK) {
         gf_keys_free(*keys);
         *keys = newer;
@@ -98,22 +96,22 @@ static const gf_key *find_of_rank(const gf_keys *keys, const char *name, const c
 
 /* Finds the rank that left first, which caused the failure. On the other machines, only the leader
  * is considered. */
-static uint32_t first_to_leave(const struct membership *membership, const gf_keys *keys,
+static uint32_t first_to_leave(const struct notices *notices, const gf_keys *keys,
                                uint64_t completed)
 {
-    const struct comm_group *group = membership->shards->group;
+    const struct comm_group *group = notices->shards->group;
     uint32_t first = GF_ALL_RANKS;
     const gf_key *first_key = keys->list + keys->n; /* the list is in the order of the puts */
     for (uint32_t rank = 0; rank < group->size && keys->n > 0; rank++) {
-        const struct group_member *member = &group->members[rank];
+        const struct group_rank *entry = &group->ranks[rank];
         const bool is_needed = group->rank == group->leader
-                                   ? member->is_leader || group_is_local(group, rank)
+                                   ? entry->is_leader || group_is_local(group, rank)
                                    : rank == group->leader;
-        const gf_key *key = find_of_rank(keys, group->name, "left", member->id);
+        const gf_key *key = find_of_rank(keys, group->name, "left", entry->id);
         if (!is_needed || (key != NULL && strtoull(key->value, NULL, 10) > completed))
             continue;
         if (key == NULL)
-            key = find_of_rank(keys, membership->owner, "left", member->id);
+            key = find_of_rank(keys, notices->owner, "left", entry->id);
         if (key != NULL && key < first_key) {
             first = rank;
             first_key = key;
@@ -122,58 +120,57 @@ static uint32_t first_to_leave(const struct membership *membership, const gf_key
     return first;
 }
 
-void membership_check(struct membership *membership, uint64_t completed,
-                      struct membership_status *status)
+void notices_check(struct notices *notices, uint64_t completed, struct notices_status *status)
 {
     const gf_key_args read = {.size = sizeof read,
-                              .job = membership->shards->group->job,
-                              .part = &(gf_part){.name = membership->part},
+                              .job = notices->shards->group->job,
+                              .part = &(gf_part){.name = notices->part},
                               .timeout_ms = GF_NO_TIMEOUT};
     gf_keys *keys = NULL;
-    *status = (struct membership_status){.left_rank = GF_ALL_RANKS};
-    if (membership->read != NULL && !gf_op_test(membership->read))
+    *status = (struct notices_status){.left_rank = GF_ALL_RANKS};
+    if (notices->read != NULL && !gf_op_test(notices->read))
         return;
-    if (membership->read != NULL && keys_read_wait(membership->read, &keys, NULL) == GF_NOT_FOUND)
-        memcpy(status->lost, membership->shards->list[MAIN_SHARD].address, sizeof status->lost);
+    if (notices->read != NULL && keys_read_wait(notices->read, &keys, NULL) == GF_NOT_FOUND)
+        memcpy(status->lost, notices->shards->list[MAIN_SHARD].address, sizeof status->lost);
     if (keys != NULL) {
         const gf_key *lost = find_key(keys, LOST_KEY);
         if (lost != NULL)
             snprintf(status->lost, sizeof status->lost, "%s", lost->value);
-        status->left_rank = first_to_leave(membership, keys, completed);
+        status->left_rank = first_to_leave(notices, keys, completed);
         gf_keys_free(keys);
     }
-    gf_op_free(membership->read);
-    membership->read = NULL;
+    gf_op_free(notices->read);
+    notices->read = NULL;
     /* If the read cannot begin, the next check tries again. */
-    keys_read_start(main_client(membership), &read, true, &membership->read, NULL);
+    keys_read_start(main_client(notices), &read, true, &notices->read, NULL);
 }
 
-const char *membership_report_loss(struct membership *membership, const char *address)
+const char *notices_report_loss(struct notices *notices, const char *address)
 {
-    const bool has_membership = membership_put(membership, LOST_KEY, address) != GF_NOT_FOUND;
-    return has_membership ? address : membership->shards->list[MAIN_SHARD].address;
+    const bool has_notices = notices_put(notices, LOST_KEY, address) != GF_NOT_FOUND;
+    return has_notices ? address : notices->shards->list[MAIN_SHARD].address;
 }
 
-void membership_put_call(struct membership *membership, uint32_t rank, const char *description)
+void notices_put_call(struct notices *notices, uint32_t rank, const char *description)
 {
-    put_of_rank(membership, "call", rank, description); /* without the key, the call has no name */
+    put_of_rank(notices, "call", rank, description); /* without the key, the call has no name */
 }
 
 static const char *call_of_rank(const struct comm_group *group, const gf_keys *keys, uint32_t rank)
 {
-    const uint32_t id = group->members[rank].id;
+    const uint32_t id = group->ranks[rank].id;
     const gf_key *key = keys != NULL ? find_of_rank(keys, group->name, "call", id) : NULL;
     return key != NULL ? key->value : "an unknown call";
 }
 
-void membership_name_calls(struct membership *membership, struct words *words)
+void notices_name_calls(struct notices *notices, struct words *words)
 {
-    const struct comm_group *group = membership->shards->group;
+    const struct comm_group *group = notices->shards->group;
     const uint64_t until_ms = clock_now_ms() + 6 * CONTROL_MS;
     gf_keys *keys = NULL;
-    while (read_of_ranks(membership, "call", &keys) == GF_OK && keys->n < group->size &&
+    while (read_of_ranks(notices, "call", &keys) == GF_OK && keys->n < group->size &&
            clock_now_ms() < until_ms)
-        op_pause(main_client(membership), CALLS_POLL_MS);
+        op_pause(main_client(notices), CALLS_POLL_MS);
     for (uint32_t first = 0; first < group->size; first++) {
         const char *call = call_of_rank(group, keys, first);
         size_t callers = 0;
@@ -219,17 +216,17 @@ static void delete_parts(const struct comm_group *group, const struct shard *sha
     gf_job_names_free(names);
 }
 
-void membership_leave(struct membership *membership, uint64_t completed, const char *kept)
+void notices_leave(struct notices *notices, uint64_t completed, const char *kept)
 {
-    const struct shards *shards = membership->shards;
+    const struct shards *shards = notices->shards;
     char count[24];
     gf_keys *keys = NULL;
-    gf_op_free(membership->read);
-    membership->read = NULL;
+    gf_op_free(notices->read);
+    notices->read = NULL;
     snprintf(count, sizeof count, "%" PRIu64, completed);
-    gf_code code = put_of_rank(membership, "left", shards->group->rank, count);
+    gf_code code = put_of_rank(notices, "left", shards->group->rank, count);
     if (code == GF_OK)
-        code = read_of_ranks(membership, "left", &keys);
+        code = read_of_ranks(notices, "left", &keys);
     if (code == GF_NOT_FOUND || (code == GF_OK && keys->n == shards->group->size))
         for (size_t i = 0; i < shards->n; i++)
             delete_parts(shards->group, &shards->list[i], kept);
