@@ -34,12 +34,12 @@ COMMANDS(X)
 enum exit_status command_connect(const struct command_line *line, gf_client **client);
 
 /* Rows that several commands have. */
-#define OPTION_SERVER                                                             \
-    {                                                                             \
-        .name = "server", .letter = 's', .value = "ADDRESS", .kind = OPTION_TEXT, \
-        .default_text = "127.0.0.1:7433", .variable = "GRADFOLD_SERVER",          \
-        .help = "address of the server: HOST[:PORT] or unix:/PATH;\n"             \
-                "of several servers: A,B or node{0..3}:7433"                      \
+#define OPTION_SERVER                                                                \
+    {                                                                                \
+        .name = "server", .letter = 's', .value = "ADDRESS", .kind = OPTION_TEXT,    \
+        .default_text = "127.0.0.1:7433", .variable = "GRADFOLD_SERVER",             \
+        .help = "address of the server, as HOST[:PORT] or unix:/PATH. For several\n" \
+                "servers, give a list such as A,B or node{0..3}:7433"                \
     }
 #define OPTION_TIMEOUT_OF(ms)                                                              \
     {                                                                                      \

@@ -7,15 +7,15 @@
 #include "base/servers.h"
 #include "command.h"
 
-#define OPTION_ADMIN                                                                       \
-    {                                                                                      \
-        .name = "admin", .letter = 'a', .value = "ADDRESS", .kind = OPTION_TEXT,           \
-        .variable = "GRADFOLD_ADMIN",                                                      \
-        .help = "HTTP address of the server, the value of gradfoldd --admin: HOST:PORT,\n" \
-                "[IPV6]:PORT or http://HOST:PORT/PATH; or a list like that of --server\n"  \
-                "[default: port 7434 of the hosts in GRADFOLD_SERVER, or of 127.0.0.1\n"   \
-                "with the key of GRADFOLDD_ADMIN_KEY; else the servers that\n"             \
-                "'gradfold worker' runs on this machine]"                                  \
+#define OPTION_ADMIN                                                                        \
+    {                                                                                       \
+        .name = "admin", .letter = 'a', .value = "ADDRESS", .kind = OPTION_TEXT,            \
+        .variable = "GRADFOLD_ADMIN",                                                       \
+        .help = "HTTP address of the server, as given to gradfoldd --admin: HOST:PORT,\n"   \
+                "[IPV6]:PORT or http://HOST:PORT/PATH. It can be a list, as for --server\n" \
+                "[default: port 7434 on the hosts in GRADFOLD_SERVER. Without that\n"       \
+                "variable, port 7434 on 127.0.0.1 with the key in GRADFOLDD_ADMIN_KEY,\n"   \
+                "or else the servers that 'gradfold worker' runs on this machine]"          \
     }
 
 struct http_client {

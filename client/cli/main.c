@@ -21,55 +21,61 @@ struct command {
 #define RUN(name) .options = name##_options, .run = name##_command
 
 static const struct command commands[] = {
-    {"describe", "show the nodes, rules and rounds of a job", "JOB", "JOB", 1,
-     "Shows the nodes and rules of a job and the state of its rounds.", RUN(describe)},
+    {"describe", "show the tensors, settings and rounds of a job", "JOB", "JOB", 1,
+     "Shows the tensors (nodes) of a job, its settings, and the state of its rounds.",
+     RUN(describe)},
     {"close", "close a round without the missing workers", "JOB", "JOB", 1,
-     "Closes a round with the pushes that it has, without waiting for the missing\n"
-     "workers. The next round opens. A closed round stays as it is.",
+     "Closes a round with the pushes that have arrived so far, without waiting for the\n"
+     "missing workers, and opens the next round. Closing a round that is already\n"
+     "closed has no effect.",
      RUN(close)},
     {"delete", "delete jobs", "JOB...", "JOB", INT_MAX,
-     "Deletes jobs and their sums. Workers that wait for the job get the error\n"
-     "NOT_FOUND. If one job cannot be deleted, the others still are. For a job of\n"
-     "`gradfold worker`, also removes the job's secret from this machine, and names\n"
-     "the other members, which may still hold copies.",
+     "Deletes jobs and their sums. Workers that are waiting for a deleted job get the\n"
+     "error NOT_FOUND. If one job cannot be deleted, the command still deletes the\n"
+     "others. For a job of `gradfold worker`, it also removes the job's secret from\n"
+     "this machine, and lists the other members, which may still store copies.",
      RUN(delete)},
     {"export", "write the checkpoint of an elastic job to a file", "JOB FILE", "JOB", 2,
-     "Writes the newest checkpoint of an elastic job as a safetensors file, with its\n"
-     "step in the metadata. With --subtree, the names in the file lack the prefix\n"
-     "KEY, as from_pretrained() needs. The command import needs the whole state.\n"
-     "FILE may be a URL, such as s3://bucket/model.safetensors.",
+     "Writes the newest checkpoint of an elastic job to a safetensors file, and\n"
+     "records its step in the metadata. FILE may be a URL, such as\n"
+     "s3://bucket/model.safetensors. With --subtree KEY, the tensor names in the file\n"
+     "omit the prefix KEY, which is the form that from_pretrained() expects.\n"
+     "`gradfoldctl import` needs a file that was written without --subtree.",
      RUN(export)},
-    {"import", "begin an elastic job from an exported checkpoint", "JOB FILE", "JOB", 2,
-     "Begins a new elastic job with the checkpoint in FILE, which the command export\n"
-     "has written. Workers resume at the step of the checkpoint. The first worker\n"
-     "sets the micro-batches and the settings. No job may have the name JOB yet.\n"
-     "FILE may be a URL.",
+    {"import", "create an elastic job from an exported checkpoint", "JOB FILE", "JOB", 2,
+     "Creates a new elastic job from a checkpoint that `gradfoldctl export` has\n"
+     "written. FILE may be a URL, and JOB must be a name that is not in use. Workers\n"
+     "resume at the step of the checkpoint. The first worker determines the number of\n"
+     "micro-batches and the other settings.",
      RUN(import)},
-    {"jobs", "list the jobs", "", NULL, 0, "Lists the names of all jobs, one on each line.",
-     RUN(jobs)},
+    {"jobs", "list the jobs", "", NULL, 0, "Lists the names of all jobs, one per line.", RUN(jobs)},
     {"ping", "test the connection to the server", "", NULL, 0,
      "Shows the version of the server, whether its jobs survive a restart, and how\n"
      "long a request takes.",
      RUN(ping)},
     {"status", "show the state of servers and jobs", "[JOB]", NULL, 1,
-     "Shows the step, the loss, the live workers and any problem of each elastic job.\n"
-     "For other jobs, shows which workers are missing, and with JOB all rounds.",
+     "Shows the step, the loss, the live workers and any problems of each elastic job.\n"
+     "For push-and-pull jobs, it shows which workers have not pushed yet. If you name\n"
+     "a JOB, it also lists the job's rounds.",
      RUN(status)},
     {"top", "show the state continuously, with rates", "", NULL, 0,
-     "Shows the state of the server and its jobs with GB/s and rounds per second,\n"
-     "until you press q or Ctrl-C. In a pipe, prints one state and exits.",
+     "Continuously shows the state of the server and its jobs, with GB/s and rounds\n"
+     "per second, until you press q or Ctrl-C. If the output is not a terminal, it\n"
+     "prints the state once and exits.",
      RUN(top)},
     {"dashboard", "show the dashboard of all servers in a browser", "", NULL, 0,
-     "Shows the dashboard of gradfoldd for all servers together, until you press Ctrl-C.\n"
-     "Open the address that it prints in a browser on this machine. The address has a\n"
-     "new secret each time. The servers can be on other machines: the command asks\n"
-     "them with GRADFOLD_TOKEN, so the browser needs no token.",
+     "Serves one dashboard for all servers until you press Ctrl-C. Open the printed\n"
+     "address, which contains a new secret each time, in a browser on this machine.\n"
+     "The servers can be on other machines. The command authenticates to them with\n"
+     "GRADFOLD_TOKEN, so the browser needs no token.",
      RUN(dashboard)},
-    {"token", "make, show and revoke the tokens that clients need",
-     "new | show | revoke ID... | init DIR", "new", INT_MAX,
-     "Makes a token for clients on other machines, shows what a token allows, or\n"
-     "revokes tokens and all tokens that were made from them. A program uses the token\n"
-     "in GRADFOLD_TOKEN. init makes the secrets of a server before it starts.",
+    {"token", "create, show and revoke access tokens", "new | show | revoke ID... | init DIR",
+     "new", INT_MAX,
+     "Manages access tokens. A program uses the token in GRADFOLD_TOKEN.\n"
+     "  new     creates a token for clients on other machines\n"
+     "  show    shows what a token allows\n"
+     "  revoke  revokes tokens, and all tokens that were derived from them\n"
+     "  init    creates a server's key and root token in DIR before it first starts",
      RUN(token)},
 };
 
@@ -82,7 +88,7 @@ enum {
 static void print_all_help(void)
 {
     printf("Usage: gradfoldctl COMMAND [OPTION]... [ARGUMENT]...\n"
-           "Controls gradfoldd, which sums the gradients of distributed training.\n\n"
+           "Inspects and manages the jobs and tokens of the gradfold server, gradfoldd.\n\n"
            "Commands:\n");
     for (int i = 0; i < COMMAND_COUNT; i++)
         printf("  %-12s %s\n", commands[i].name, commands[i].summary);

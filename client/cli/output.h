@@ -6,13 +6,13 @@
 #include <stdio.h>
 
 /* `gradfoldctl --help` shows this table. */
-#define EXIT_STATUSES(X)                                                       \
-    X(DONE, 0, "success")                                                      \
-    X(FAILED, 1, "the server refused the request, or the command failed")      \
-    X(USAGE, 2, "an option, an argument or an environment variable is wrong")  \
-    X(FILE, 3, "a file cannot be read or written, or its contents are wrong")  \
-    X(UNREACHABLE, 4, "the server cannot be reached")                          \
-    X(TIMEOUT, 5, "the time is up; the server may still complete the request") \
+#define EXIT_STATUSES(X)                                                      \
+    X(DONE, 0, "success")                                                     \
+    X(FAILED, 1, "the server refused the request, or the command failed")     \
+    X(USAGE, 2, "an option, an argument or an environment variable is wrong") \
+    X(FILE, 3, "a file cannot be read or written, or its contents are wrong") \
+    X(UNREACHABLE, 4, "the server cannot be reached")                         \
+    X(TIMEOUT, 5, "the request timed out; the server may still complete it")  \
     X(INTERRUPTED, 130, "Ctrl-C or SIGTERM stopped the command")
 
 enum exit_status {

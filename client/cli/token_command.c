@@ -34,32 +34,33 @@ const struct command_option token_options[] = {
      .letter = 'j',
      .value = "NAME",
      .kind = OPTION_TEXT,
-     .help = "new: only for this job;\n"
-             "'NAME*' for all jobs that begin with NAME"},
+     .help = "with new: limit the token to this job. 'NAME*' allows all jobs whose names\n"
+             "start with NAME"},
     {.name = "role",
      .letter = 'r',
      .value = "ROLE",
      .kind = OPTION_WORD,
      .words = role_words,
-     .help = "new: metrics can read only /metrics, reader also jobs and sums, worker can\n"
-             "also create jobs and push, admin can also close rounds and delete jobs\n"
+     .help = "with new: what the token allows. 'metrics' can only read /metrics, 'reader'\n"
+             "can also read jobs and sums, 'worker' can also create jobs and push, and\n"
+             "'admin' can also close rounds and delete jobs\n"
              "[default: worker]"},
     {.name = "worker",
      .letter = 'w',
      .value = "NUMBERS",
      .kind = OPTION_TEXT,
-     .help = "new: can push only as this worker, or as these workers, such as 0-3;\n"
-             "not for the backend of PyTorch"},
+     .help = "with new: allow pushes only under these worker numbers, such as 2 or 0-3.\n"
+             "The torch.distributed backend cannot use such a token"},
     {.name = "each",
      .kind = OPTION_SWITCH,
-     .help = "new: print a line for each of the workers of --worker, with a token of its own"},
+     .help = "with new: print a separate token for each number in --worker"},
     {.name = "for",
      .letter = 'f',
      .value = "TIME",
      .kind = OPTION_TIME,
      .min = 60000,
      .max = UINT64_C(36500) * 86400000,
-     .help = "new: the token ends after this time, such as 12h or 7d\n"
+     .help = "with new: the token expires after this time, such as 12h or 7d\n"
              "[default: 30d]"},
     {.name = "memory",
      .letter = 'm',
@@ -67,32 +68,34 @@ const struct command_option token_options[] = {
      .kind = OPTION_BYTES,
      .min = 1,
      .max = UINT64_C(1) << 60,
-     .help = "new: all jobs of the token together can reserve at most so much of the\n"
-             "server's memory, such as 8GiB"},
+     .help = "with new: limit the server memory that all jobs of the token can reserve\n"
+             "together, such as 8GiB"},
     {.name = "note",
      .letter = 'n',
      .value = "WHO",
      .kind = OPTION_TEXT,
-     .help = "new: who gets the token, for the server's log"},
+     .help = "with new: the name of the token's holder, which the server logs"},
     {.name = "from",
      .value = "FILE",
      .kind = OPTION_TEXT,
-     .help = "new, show: use the token in this file\n"
+     .help = "with new or show: use the token in this file\n"
              "[default: GRADFOLD_TOKEN, GRADFOLD_TOKEN_FILE, then the server's root token]"},
     {.name = "identity",
      .value = "DIR",
      .kind = OPTION_TEXT,
      .variable = "GRADFOLDD_IDENTITY",
-     .help = "directory with the server's secrets, as gradfoldd --identity"},
-    {.name = "all", .kind = OPTION_SWITCH, .help = "revoke: all tokens that were ever made"},
+     .help = "directory with the server's key, as given to gradfoldd --identity"},
+    {.name = "all",
+     .kind = OPTION_SWITCH,
+     .help = "with revoke: revoke every token that was ever created"},
     {.name = "from-secret",
      .kind = OPTION_SWITCH,
-     .help = "init: derive the key and the root token from one line of standard input;\n"
-             "replaces a different identity in DIR"},
+     .help = "with init: derive the key and the root token from a secret on standard\n"
+             "input. This replaces a different identity in DIR"},
     {.name = "quiet",
      .letter = 'q',
      .kind = OPTION_SWITCH,
-     .help = "new: print only the token, without 'export GRADFOLD_TOKEN='"},
+     .help = "with new: print only the token, without 'export GRADFOLD_TOKEN='"},
     OPTION_HELP,
 };
 

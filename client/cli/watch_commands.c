@@ -224,7 +224,7 @@ const struct command_option status_options[] = {
     {.name = "parts",
      .letter = 'p',
      .kind = OPTION_SWITCH,
-     .help = "show all parts of the jobs, also those that only help the workers"},
+     .help = "also show the internal parts of each job, such as its checkpoints"},
     OPTION_ADMIN,
     OPTION_TIMEOUT_OF(WATCH_TIMEOUT_MS),
     OPTION_JSON,

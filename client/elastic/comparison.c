@@ -81,28 +81,28 @@ static void log_skips(struct loop_job *job, const struct comparison *c, uint64_t
     if (loop_log_once(job, TOPIC_SKIPS))
         loop_log(job, true,
                  "this worker skips micro-batch %" PRIu32 " of step %" PRIu64
-                 ", which another worker "
-                 "has computed. So what it skips is lost for the training, although the data are "
-                 "sound. Usual cause: its device is out of memory. Stop this worker, and let the "
-                 "program fail in that case: the others then compute its micro-batches",
+                 ", which another worker has computed. The batches that it skips are missing from "
+                 "the training, although their data is valid. Usual cause: its device is out of "
+                 "memory. Stop this worker, and let the program fail in that case: the others then "
+                 "compute its micro-batches",
                  c->index, step);
 }
 
 static void log_difference(struct loop_job *job, const struct comparison *c, uint64_t step,
                            const char *what)
 {
-    loop_log(
-        job, true,
-        "this worker does not compute what the job has computed: in micro-batch %" PRIu32
-        " of step %" PRIu64 ", %s. So it trains another model. Usual causes: %s",
-        c->index, step, what,
-        c->has_matched
-            ? "an earlier micro-batch was right, so its update differs from the one that the job "
-              "has made, as with another rate or with code that a replay leaves out; or some of "
-              "its data differ"
-            : "other data or code, a layer that is frozen only here, random numbers without a "
-              "seed, or a faulty device. Up to about 1e-02 can also be the rounding of unequal "
-              "devices that compute in 16 bits");
+    loop_log(job, true,
+             "this worker does not compute what the job has computed: in micro-batch %" PRIu32
+             " of step %" PRIu64
+             ", %s. It is therefore training a different model. Usual causes: %s",
+             c->index, step, what,
+             c->has_matched
+                 ? "an earlier micro-batch was right, so its update differs from the one that the "
+                   "job has made, for example because of a different learning rate, or of code "
+                   "that a replay skips; or some of its data differ"
+                 : "other data or code, a layer that is frozen only here, random numbers without a "
+                   "seed, or a faulty device. A difference of up to about 1e-02 can also come from "
+                   "the rounding of unequal devices that compute in 16 bits");
 }
 
 void comparison_end(struct loop_job *job, struct comparison *c, const struct step *step,

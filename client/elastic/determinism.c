@@ -38,9 +38,9 @@ static bool fail_determinism_check(gf_loop *loop)
     if (plain.code != GF_INVALID_ARGUMENT || !loop->check.has_contributed ||
         loop->job.position.step > EARLY_STEP_MAX)
         return false;
-    const char *outcome = "The job stays. Delete it if all its workers run this program";
+    const char *outcome = "The job was kept. Delete it if all its workers run this program";
     if (job_abandon(&loop->job))
-        outcome = "The job is deleted, so a corrected program begins anew";
+        outcome = "The job was deleted, so a corrected program starts from the beginning";
     report(&loop->job.failure, plain.code, "%.440s. %s", plain.message, outcome);
     return false;
 }
@@ -173,13 +173,13 @@ static bool check_repeated_update(gf_loop *loop)
     loop->check.update = loop->updates > 0 ? CHECK_OVER : CHECK_DUE;
     if (!differs)
         return true;
-    return loop_fail(
-        &loop->job, GF_INVALID_ARGUMENT,
-        "step %" PRIu64 ": the update was undone and repeated, and gave another "
-        "result: %s. So a worker that joins would train another model. Usual causes: "
-        "the state lacks the optimizer, a scheduler or a counter, or the program reads "
-        "its weights from an old variable, and not from the state",
-        loop->job.position.step, text);
+    return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                     "step %" PRIu64
+                     ": the update was undone and repeated, and gave a different result: %s. A "
+                     "worker that joins would therefore train a different model. Usual causes: the "
+                     "state lacks the optimizer, a scheduler or a counter, or the program reads "
+                     "its weights from an old variable, and not from the state",
+                     loop->job.position.step, text);
 }
 
 bool determinism_end_step(gf_loop *loop, bool may_repeat, bool *repeats)
@@ -213,8 +213,9 @@ static bool check_state_is_unchanged(gf_loop *loop)
     if (!differs)
         return true;
     return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
-                     "step %" PRIu64 ": a micro-batch has changed the state: %s. Only the update "
-                     "may, because each worker computes other micro-batches. Usual causes: "
+                     "step %" PRIu64
+                     ": a micro-batch has changed the state: %s. Only the update may change it, "
+                     "because each worker computes different micro-batches. Usual causes: "
                      "BatchNorm's statistics, which must be pushed like gradients, or a generator "
                      "of random numbers, which must get its seed from the step and the index",
                      loop->job.position.step, text);
@@ -271,13 +272,13 @@ static void log_unequal_repeat(gf_loop *loop, const gf_state *pushed, const char
     if (difference_is_rounding(layout, (struct gradient_difference){distance, has_same_loss}))
         log_rounding(&loop->job, loop->job.position.step, loop->index, distance);
     else
-        loop_log(
-            &loop->job, true,
-            "micro-batch %" PRIu32 " of step %" PRIu64 " was computed twice, and gave another "
-            "gradient: %s. That is more than rounding, so the result will depend on who computes "
-            "what. Usual causes: dropout or data that do not follow from the step and the index, "
-            "or gradients that are not set to zero for each micro-batch",
-            loop->index, loop->job.position.step, text);
+        loop_log(&loop->job, true,
+                 "micro-batch %" PRIu32 " of step %" PRIu64
+                 " was computed twice, and gave a different gradient: %s. That is more than "
+                 "rounding, so the result will depend on who computes what. Usual causes: dropout "
+                 "or data that is not determined by the step and the micro-batch's index, or "
+                 "gradients that are not set to zero for each micro-batch",
+                 loop->index, loop->job.position.step, text);
 }
 
 /* Keeps the first of the two gradients, and compares the second. */

@@ -26,15 +26,16 @@ static void log_divergence(struct loop_job *job, const gf_state *own, const gf_s
     /* After the warning of a large difference, a line that calls one harmless would mislead. */
     if ((job->logged & TOPIC_OTHER_STATE) == 0 &&
         loop_log_once(job, is_rounding ? TOPIC_DIVERGENCE : TOPIC_OTHER_STATE))
-        loop_log(job, !is_rounding,
-                 "this worker's state differs from the checkpoint of step %" PRIu64
-                 ": %s. The worker takes the checkpoint, now and whenever that happens. %s",
-                 job->position.step, text,
-                 is_rounding
-                     ? "That is rounding, as between unequal processors or numbers of threads"
-                     : "That is more than the rounding of 32 bits. Usual causes: the update uses "
-                       "something that is not in the state, or a device is faulty. A small "
-                       "checkpoint_every repairs it sooner");
+        loop_log(
+            job, !is_rounding,
+            "this worker's state differs from the checkpoint of step %" PRIu64
+            ": %s. The worker loads the checkpoint, and will do so whenever this happens again. %s",
+            job->position.step, text,
+            is_rounding ? "The difference is only rounding, which is normal between different "
+                          "processors or numbers of threads"
+                        : "The difference is too large to be float32 rounding. Usual causes: the "
+                          "update uses something that is not in the state, or a device is faulty. "
+                          "A small checkpoint_every repairs it sooner");
 }
 
 void diagnose_replacement(gf_loop *loop, const struct packed_state *own, bool is_between_steps)
@@ -111,14 +112,13 @@ void diagnose_lag(gf_loop *loop)
         return;
     loop->work.outrun_ms = (now_ms - loop->behind_since_ms) / (done - loop->behind_since_step) + 1;
     if (loop_log_once(&loop->job, TOPIC_BEHIND)) {
-        loop_log(
-            &loop->job, true,
-            "this worker cannot catch up: it is at step %" PRIu64 " of %" PRIu64
-            ", and has computed nothing while the job has done %" PRIu64
-            " steps. Its link or its update is slower than a step of the others, or it loads a "
-            "checkpoint for longer than the servers keep the means. It keeps trying, less and "
-            "less often",
-            loop->job.position.step, done, done - loop->behind_since_step);
+        loop_log(&loop->job, true,
+                 "this worker cannot catch up: it is at step %" PRIu64 " of %" PRIu64
+                 ", and has computed nothing while the job has done %" PRIu64
+                 " steps. Its link or its update is slower than a step of the others, or it loads "
+                 "a checkpoint for longer than the servers keep the means. It keeps trying, at "
+                 "increasing intervals",
+                 loop->job.position.step, done, done - loop->behind_since_step);
     }
 }
 
@@ -174,15 +174,14 @@ void diagnose_wait(gf_loop *loop)
     if (!loop_log_once(job, TOPIC_NO_STATE))
         return;
     if (!job->has_state && !loop->work.newest.exists)
-        loop_log(
-            job, true,
-            "waiting for the state of job '%s', without a limit: the job exists, but no server "
-            "that this worker can use has a checkpoint. If its other servers and its workers "
-            "are lost, `gradfoldctl delete %s` frees the name",
-            job->name, job->name);
+        loop_log(job, true,
+                 "waiting for the state of job '%s', with no timeout: the job exists, but no "
+                 "server that this worker can use has a checkpoint. If its other servers and its "
+                 "workers are lost, `gradfoldctl delete %s` frees the name",
+                 job->name, job->name);
     else
         loop_log(job, false,
-                 "waiting for a checkpoint of job '%s' from other workers, without a limit. They "
+                 "waiting for a checkpoint of job '%s' from other workers, with no timeout. They "
                  "may use a server that this worker cannot reach. `gradfoldctl status` shows them",
                  job->name);
 }
@@ -194,8 +193,8 @@ void diagnose_unsaved_steps(gf_loop *loop)
     if (has_wrong_state && !loop_has_failed(loop))
         loop_log(job, true,
                  "this worker has left its loop in step %" PRIu64
-                 ", whose mean it has missed. It has got zeros instead, so its state is no model "
-                 "of job '%s'. Do not decide from a step whose loss() is missing",
+                 ", whose mean it has missed. It received zeros instead, so its state is not a "
+                 "valid model of job '%s'. Do not decide to stop in a step whose loss() is missing",
                  job->position.step, job->name);
     const bool is_last_worker = loop->is_joined && loop->work.n_workers == 1;
     if (is_last_worker && !loop_has_failed(loop) && loop->work.steps_done > job->saved_step)

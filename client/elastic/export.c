@@ -92,7 +92,7 @@ static void log_if_copies_differ(struct loop_job *job, const struct checkpoint_h
         if (server_live_run(job, server) != 0 && has_same_step && other->hash != head->hash)
             loop_log(job, true,
                      "%s and %s have different checkpoints of step %" PRIu64
-                     ". That of the first is read",
+                     ". The checkpoint of the first server is read",
                      job->control->text, server->control->text, head->position.step);
     }
 }

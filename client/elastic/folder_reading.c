@@ -158,7 +158,7 @@ static bool read_whole_file(gf_loop *loop, const struct folder_file *file,
         if (content->has_checksum && content->checkpoint.step == file->step &&
             hex_metadata(content, "run") == file->run)
             return true;
-        error_set(&error, CODE_MALFORMED, "its content does not fit its name");
+        error_set(&error, CODE_MALFORMED, "its content does not match its name");
     }
     /* The file may be sound. To skip it would give up its steps because of a fault of the mount. */
     if (content->read_errno != 0)
@@ -309,8 +309,8 @@ static void check_nothing_is_lost(gf_loop *loop)
         if (is_of_live_run(loop, &files->files[i]) &&
             files->files[i].step > loop->args.first_step + 1)
             loop_fail(&loop->job, GF_INVALID_ARGUMENT,
-                      "cannot resume job '%s': no checkpoint in '%.300s' is whole. Wait for their "
-                      "upload, or remove that directory to begin a new training",
+                      "cannot resume job '%s': no checkpoint in '%.300s' is whole. Wait until an "
+                      "upload has finished, or remove that directory to start a new training",
                       loop->job.name, files->path);
 }
 
@@ -328,8 +328,8 @@ static bool has_live_file(const gf_loop *loop)
 static bool fail_to_write(gf_loop *loop)
 {
     return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
-                     "cannot write to the checkpoint folder '%.300s': %s. Check its rights and its "
-                     "free space",
+                     "cannot write to the checkpoint folder '%.300s': %s. Check its permissions "
+                     "and its free space",
                      loop->folder->files.path, loop->folder->files.reason.message);
 }
 

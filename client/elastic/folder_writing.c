@@ -282,7 +282,7 @@ static void log_task_result(gf_loop *loop, const struct write_result *result)
     if (result->n_made_room > 0 && loop_log_once(job, TOPIC_FULL_FOLDER))
         loop_log(job, true,
                  "the checkpoint folder '%s' is full. Whenever that happens, all files but the "
-                 "newest are deleted. Give the folder room for nine files",
+                 "newest are deleted. Make sure that the folder has space for nine files",
                  path);
     if (result->deletion_failure != 0 && loop_log_once(job, TOPIC_DELETION))
         loop_log(job, true,
@@ -355,7 +355,8 @@ static const char *stream_file(struct file_stream *stream, const gf_state *state
     if (has_ended && stream->result.failure == 0)
         return NULL;
     if (must_upload_now(stream))
-        return "the write is slow, and this worker leaves, so its server gets the state first";
+        return "the write is slow, and this worker leaves, so it sends the state to its server "
+               "first";
     return has_ended && !folder->has_hung ? stream->result.reason.message : "the write hangs";
 }
 

@@ -366,7 +366,7 @@ static void log_outage(struct loop_job *job, uint32_t waited_ms)
         !loop_log_once(job, TOPIC_NO_SERVER))
         return;
     server_fault(job, target, &fault);
-    loop_log(job, true, "waiting for the server, without a limit: %s", fault.message);
+    loop_log(job, true, "waiting for the server, with no timeout: %s", fault.message);
 }
 
 /* -- Turns ------------------------------------------------------------------------------------- */

@@ -99,7 +99,7 @@ static bool explain_no_first_machine(struct loop_job *job)
         return true;
     if (!job->waits_forever)
         return loop_fail(job, GF_UNAVAILABLE,
-                         "cannot begin job '%s' on %s: only the job's first machine begins it",
+                         "cannot begin job '%s' on %s: only the job's first machine can start it",
                          job->name, server_title(named));
     if (named->report.stage != GF_STAGE_WAITING && loop_log_once(job, TOPIC_NO_RUN))
         loop_log(job, false, "waiting until the first machine has begun job '%s'", job->name);
@@ -117,10 +117,10 @@ static bool explain_no_server(struct loop_job *job)
     if (obstacle->state == SERVER_REFUSES && !job_outwaits(job, fault.code))
         return loop_fail_with(job, &fault);
     if (loop_log_once(job, TOPIC_REFUSED))
-        loop_log(job, true,
-                 "waiting for the server, without a limit, because this worker has a trained "
-                 "state: %s",
-                 fault.message);
+        loop_log(
+            job, true,
+            "waiting for the server, with no timeout, because this worker has a trained state: %s",
+            fault.message);
     return true;
 }
 
@@ -134,12 +134,13 @@ static bool explain_absent(struct loop_job *job, const struct server_view *absen
     if (!job->waits_forever) /* an import, whose user waits for an answer */
         return loop_fail(job, GF_UNAVAILABLE,
                          "no server that answers has job '%s', but an unresponsive one may have it "
-                         "(%s). If that server will not return, take it out of the list",
+                         "(%s). If that server is permanently lost, remove it from the list",
                          job->name, fault.message);
     if (servers_have_usable(job) && loop_log_once(job, TOPIC_NO_RUN))
         loop_log(job, true,
-                 "waiting for %s, without a limit: no server that answers has job '%s', and that "
-                 "one may have its model. A list without that server begins a new training (%s)",
+                 "waiting for %s, with no timeout: no server that answers has job '%s', and that "
+                 "one may have its model. If you remove that server from the list, a new training "
+                 "starts (%s)",
                  absent->control->text, job->name, fault.message);
     return true;
 }

@@ -145,7 +145,8 @@ static bool check_plan_covers(gf_loop *loop, uint64_t steps, uint64_t done)
         return true;
     return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
                      "cannot run %" PRIu64 " steps: job '%s' has done %" PRIu64
-                     " already. " EPOCHS_ADVICE ". For a different training, take another name",
+                     " already. " EPOCHS_ADVICE
+                     ". For a different training, choose a different job name",
                      steps, loop->job.name, done);
 }
 
@@ -169,7 +170,7 @@ static bool check_new_plan(gf_loop *loop, uint64_t steps)
     if (loop->loaded.is_finish || (done == steps && steps > 0))
         loop_log(&loop->job, false,
                  "job '%s' has %s %" PRIu64 " steps, so this worker only loads the result. For a "
-                 "new training, take a new job name",
+                 "new training, choose a new job name",
                  loop->job.name, loop->loaded.is_finish ? "ended after" : "already done its", done);
     return check_plan_covers(loop, steps, done);
 }
@@ -307,8 +308,8 @@ static bool check_may_decide(gf_loop *loop)
     if (!loop->has_taken_zeros || has_job_ended)
         return true;
     return loop_fail_in_step(loop, "cannot finish(): this worker has missed its last mean, as in a "
-                                   "failover, and has got zeros instead. The job is unharmed. Do "
-                                   "not decide from a step whose loss() is missing");
+                                   "failover, and received zeros instead. The job is unharmed. Do "
+                                   "not decide to stop in a step whose loss() is missing");
 }
 
 static bool finish_training(gf_loop *loop)
@@ -328,10 +329,9 @@ static bool finish_training(gf_loop *loop)
         step_cancel(&loop->job, &loop->work);
         enter_phase(loop, PHASE_BETWEEN_STEPS);
     } else if (loop->phase != PHASE_UPDATING) {
-        return loop_fail_in_step(loop,
-                                 "finish() comes before the update, which the checkpoint would "
-                                 "lack. Call it after mean() and the update. To leave at "
-                                 "once, just leave the loop");
+        return loop_fail_in_step(
+            loop, "finish() comes before the update, which the checkpoint would lack. Call it "
+                  "after mean() and the update. To stop without an update, break out of the loop");
     } else if (!end_step(loop, true)) {
         return false;
     }

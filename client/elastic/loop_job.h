@@ -10,7 +10,7 @@
 #define CHECKPOINT_PART "checkpoint" /* the part of the job that has its checkpoints */
 
 /* Ends an error about a program that does not fit its job. */
-#define LOOP_OTHER_JOB_ADVICE "Give all workers the same program, or take another name for the job"
+#define LOOP_OTHER_JOB_ADVICE "Give all workers the same program, or choose a different job name"
 
 /* Lines that a loop logs only once. */
 enum log_topic {

@@ -32,7 +32,7 @@ static bool check_arguments(struct loop_job *job, const gf_loop_args *args)
     else if (args->n_gradients == 0 || args->gradients == NULL)
         wrong = "there is no gradient";
     else if ((args->get_state == NULL) != (args->set_state == NULL))
-        wrong = "get_state and set_state go together";
+        wrong = "get_state and set_state must be given together";
     else if (args->get_state == NULL && (args->state.n_arrays == 0 || args->state.arrays == NULL))
         wrong = "the state has no array";
     for (size_t i = 0; wrong == NULL && i < args->n_gradients; i++)
@@ -182,7 +182,8 @@ static bool begin_or_resume(gf_loop *loop)
         if (loop->args.first_step > 0)
             loop_log(job, true,
                      "this worker's own state of step %" PRIu64
-                     " is not used, because job '%s' exists. To begin there, take another name",
+                     " is not used, because job '%s' exists. To start from this state, choose a "
+                     "different job name",
                      loop->args.first_step, job->name);
         loop_log(job, false,
                  "job '%s' resumes from step %" PRIu64 ", with the checkpoint of step %" PRIu64,

@@ -71,10 +71,10 @@ static bool survive_refusal(struct loop_job *job)
     if (!job_outwaits(job, job->failure.code))
         return false;
     if (loop_log_once(job, TOPIC_REFUSED))
-        loop_log(job, true,
-                 "waiting for the server, without a limit, because this worker has a trained "
-                 "state: %s",
-                 job->failure.message);
+        loop_log(
+            job, true,
+            "waiting for the server, with no timeout, because this worker has a trained state: %s",
+            job->failure.message);
     return true;
 }
 

@@ -422,8 +422,8 @@ static void log_if_long(struct loop_job *job, const struct step *step, uint64_t 
     if (waited_ms >= LONG_STEP_MS && uploads_sending_ms(&step->uploads) == 0 &&
         loop_log_once(job, TOPIC_LONG_STEP))
         loop_log(job, false,
-                 "waiting for step %" PRIu64 ", without a limit. `gradfoldctl status` shows who "
-                 "computes its micro-batches",
+                 "waiting for step %" PRIu64
+                 ", with no timeout. `gradfoldctl status` shows who computes its micro-batches",
                  step->number);
 }
 
@@ -643,8 +643,8 @@ bool step_next(struct loop_job *job, struct step *step, uint32_t *index)
     if (step->deaths > 1 && *index == step->fatal)
         loop_log(job, false,
                  "%" PRIu32 " workers were lost while they computed micro-batch %" PRIu32
-                 " of step %" PRIu64 ". This worker computes it now. If it ends, too, look at the "
-                 "data of that micro-batch",
+                 " of step %" PRIu64 ". This worker computes it now. If this worker also fails, "
+                 "check the data of that micro-batch",
                  step->deaths, *index, step->number);
     step->keeps_mean = may_keep_mean(step) && step->assignment.microbatches == step->microbatches;
     if (step->keeps_mean)

@@ -11,7 +11,8 @@ static bool get_state(gf_loop *loop, gf_state *state)
     if (loop->args.get_state == NULL)
         return true;
     if (!loop->args.get_state(loop->args.context, state))
-        return loop_fail(&loop->job, GF_CLIENT_CANCELLED, "the program cannot give its state");
+        return loop_fail(&loop->job, GF_CLIENT_CANCELLED,
+                         "the program's get_state function has failed");
     return true;
 }
 
@@ -81,7 +82,8 @@ bool user_state_set(gf_loop *loop, const struct packed_state *from)
         return false;
     if (loop->args.set_state != NULL) {
         if (!loop->args.set_state(loop->args.context, &from->state))
-            return loop_fail(&loop->job, GF_CLIENT_CANCELLED, "the program cannot take a state");
+            return loop_fail(&loop->job, GF_CLIENT_CANCELLED,
+                             "the program's set_state function has failed");
         return true;
     }
     for (size_t i = 0; i < own.n_arrays; i++) {

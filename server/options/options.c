@@ -20,37 +20,40 @@ const struct command_option options_table[] = {
     {.name = "listen",
      .value = "ADDR:PORT",
      .kind = OPTION_TEXT,
-     .help = "accept workers on this address. Repeat the option, or separate addresses\n"
-             "by commas, for up to 16 addresses; off: only on --unix. Port 0 chooses\n"
-             "a free port. In the first address, it makes a throwaway server: --admin\n"
-             "then defaults to a free port, too, and --state-dir to off",
+     .help = "accept workers on this address. For up to 16 addresses, repeat the\n"
+             "option or separate them by commas. 'off' accepts workers only on --unix.\n"
+             "Port 0 chooses a free port. If the first address has port 0, the server\n"
+             "is a throwaway server for tests: --admin then also defaults to a free\n"
+             "port, and --state-dir defaults to off",
      .default_text = "127.0.0.1:7433",
      .variable = "GRADFOLDD_LISTEN"},
     {.name = "admin",
      .value = "ADDR:PORT",
      .kind = OPTION_TEXT,
-     .help = "serve /healthz, /readyz, /metrics and /v1/jobs over HTTP on this\n"
-             "address; off: serve no HTTP",
+     .help = "serve the dashboard, /healthz, /readyz, /metrics and /v1/jobs over HTTP\n"
+             "on this address. 'off' disables HTTP",
      .default_text = "127.0.0.1:7434",
      .variable = "GRADFOLDD_ADMIN"},
     {.name = "admin-on-listen",
      .kind = OPTION_SWITCH,
-     .help = "serve the pages of --admin on the addresses of --listen, too, but only\n"
-             "over https",
+     .help = "also serve the pages of --admin on the addresses of --listen, where they\n"
+             "require HTTPS",
      .default_text = "off",
      .variable = "GRADFOLDD_ADMIN_ON_LISTEN"},
     {.name = "admin-key",
      .value = "KEY",
      .kind = OPTION_TEXT,
-     .help = "answer over HTTP only if the path begins with /KEY, and then need no\n"
-             "https or token. Use the variable: other users can read a command line",
+     .help = "answer only HTTP requests whose path starts with /KEY. Such requests\n"
+             "need neither HTTPS nor a token. Prefer the environment variable, because\n"
+             "other users can read a command line",
      .variable = "GRADFOLDD_ADMIN_KEY"},
     {.name = "unix",
      .value = "PATH",
      .kind = OPTION_TEXT,
-     .help = "also accept workers on a Unix socket; workers on this host then share\n"
-             "memory with the server instead of sending tensors; off: only on --listen\n"
-             "[default: in a new directory of /tmp, for the server's own user]",
+     .help = "also accept workers on this Unix socket, which lets workers on this\n"
+             "machine share memory with the server instead of sending tensors. 'off'\n"
+             "disables the socket\n"
+             "[default: a socket in a new private directory under /tmp]",
      .variable = "GRADFOLDD_UNIX"},
     {.name = "unix-mode",
      .value = "MODE",
@@ -61,73 +64,78 @@ const struct command_option options_table[] = {
     {.name = "port-file",
      .value = "PATH",
      .kind = OPTION_TEXT,
-     .help = "write the addresses to this file as soon as workers can connect",
+     .help = "write the server's addresses to this file as soon as workers can connect",
      .variable = "GRADFOLDD_PORT_FILE"},
     {.name = "insecure",
      .kind = OPTION_SWITCH,
-     .help = "use neither TLS nor tokens: everybody who can reach an address can use\n"
-             "the server. Only for networks that encrypt by themselves",
+     .help = "disable TLS and tokens, so that anyone who can reach an address can use\n"
+             "the server. Use this only on an encrypted private network",
      .default_text = "off",
      .variable = "GRADFOLDD_INSECURE"},
     {.name = "local",
      .value = "RULE",
      .kind = OPTION_WORD,
      .words = local_words,
-     .help = "'open': programs on this machine need no token; 'token': they need one",
+     .help = "whether programs on this machine need a token: with 'open' they do not,\n"
+             "and with 'token' they do",
      .default_text = "open",
      .variable = "GRADFOLDD_LOCAL"},
     {.name = "identity",
      .value = "DIR",
      .kind = OPTION_TEXT,
-     .help = "directory with the server's secrets, which the first start makes\n"
+     .help = "directory that stores the server's key and root token. The server\n"
+             "creates them when it first starts\n"
              "[default: $STATE_DIRECTORY or ~/.local/state/gradfold]",
      .variable = "GRADFOLDD_IDENTITY"},
     {.name = "tls-cert",
      .value = "FILE",
      .kind = OPTION_TEXT,
-     .help = "certificate to use instead of the server's own one, in PEM, followed by\n"
-             "those of its authorities. A changed file is read without a restart",
+     .help = "use the certificate chain in this PEM file instead of the server's own\n"
+             "certificate. The server reloads the file when it changes",
      .variable = "GRADFOLDD_TLS_CERT"},
     {.name = "tls-key",
      .value = "FILE",
      .kind = OPTION_TEXT,
-     .help = "private key of --tls-cert [default: it is in the same file]",
+     .help = "file with the private key for --tls-cert\n"
+             "[default: the file of --tls-cert]",
      .variable = "GRADFOLDD_TLS_KEY"},
     {.name = "tls-client-ca",
      .value = "FILE",
      .kind = OPTION_TEXT,
-     .help = "accept client certificates of these authorities instead of tokens",
+     .help = "accept client certificates instead of tokens, if they were issued by a\n"
+             "certificate authority in this file",
      .variable = "GRADFOLDD_TLS_CLIENT_CA"},
     {.name = "memory",
      .value = "BYTES",
      .kind = OPTION_BYTES,
      .min = MEMORY_BYTES_MIN,
      .max = MEMORY_BYTES_MAX,
-     .help = "memory of the server; jobs can reserve 15/16 of it, and a job that does\n"
-             "not fit is refused [default: nine tenths of the memory]",
+     .help = "memory limit of the server, such as 8GiB. Jobs can reserve 15/16 of it,\n"
+             "and the server refuses a job that does not fit\n"
+             "[default: 90 % of the memory of the machine or container]",
      .variable = "GRADFOLDD_MEMORY"},
     {.name = "job-timeout",
      .value = "TIME",
      .kind = OPTION_TIME,
      .min = IDLE_MS_MIN,
      .max = JOB_TIMEOUT_MS_MAX,
-     .help = "when a job has had no worker for this time, other jobs can take the\n"
-             "memory that it does not use",
+     .help = "after a job has had no workers for this long, other jobs may use the\n"
+             "memory that it has reserved but does not occupy",
      .default_number = DEFAULT_JOB_TIMEOUT_MS,
      .variable = "GRADFOLDD_JOB_TIMEOUT"},
     {.name = "state-dir",
      .value = "PATH",
      .kind = OPTION_TEXT,
-     .help = "keep jobs, pushes and sums in this directory, so that the next server\n"
-             "continues with them; off: jobs end with the server\n"
-             "[default: below --identity]",
+     .help = "store jobs, pushes and sums in this directory, so that they survive a\n"
+             "restart of the server. With 'off', jobs are lost when the server stops\n"
+             "[default: a subdirectory of --identity]",
      .variable = "GRADFOLDD_STATE_DIR"},
     {.name = "max-body-bytes",
      .value = "BYTES",
      .kind = OPTION_BYTES,
      .min = 1,
      .max = MEMORY_BYTES_MAX,
-     .help = "size of the largest push",
+     .help = "maximum size of one push",
      .default_number = DEFAULT_MAX_BODY_BYTES,
      .variable = "GRADFOLDD_MAX_BODY_BYTES"},
     {.name = "max-connections",
@@ -135,7 +143,7 @@ const struct command_option options_table[] = {
      .kind = OPTION_COUNT,
      .min = 1,
      .max = MAX_CONNECTIONS_MAX,
-     .help = "number of worker connections that are open at a time",
+     .help = "maximum number of simultaneous worker connections",
      .default_number = DEFAULT_MAX_CONNECTIONS,
      .variable = "GRADFOLDD_MAX_CONNECTIONS"},
     {.name = "idle-timeout",
@@ -152,15 +160,15 @@ const struct command_option options_table[] = {
      .kind = OPTION_TIME,
      .min = IDLE_MS_MIN,
      .max = IDLE_MS_MAX,
-     .help = "stop the server when no worker has needed it for this time",
+     .help = "stop the server after no worker has used it for this long",
      .variable = "GRADFOLDD_IDLE_EXIT"},
     {.name = "min-rate",
      .value = "BYTES",
      .kind = OPTION_BYTES,
      .min = 0,
      .max = MEMORY_BYTES_MAX,
-     .help = "close a connection when a request or a reply moves fewer bytes a second\n"
-             "than this, on average over the idle timeout; 0: never",
+     .help = "close a connection if a request or a reply transfers fewer bytes per\n"
+             "second than this, averaged over --idle-timeout. 0 disables the check",
      .default_number = DEFAULT_MIN_RATE,
      .variable = "GRADFOLDD_MIN_RATE"},
     {.name = "threads",
@@ -168,29 +176,29 @@ const struct command_option options_table[] = {
      .kind = OPTION_COUNT,
      .min = 1,
      .max = THREADS_MAX,
-     .help = "threads that sum tensors [default: one for each CPU]",
+     .help = "number of threads that sum tensors [default: one per CPU]",
      .variable = "GRADFOLDD_THREADS"},
     {.name = "io-threads",
      .value = "N",
      .kind = OPTION_COUNT,
      .min = 1,
      .max = IO_THREADS_MAX,
-     .help = "threads that serve connections [default: one for each CPU, at most 4]",
+     .help = "number of threads that serve connections\n"
+             "[default: one per CPU, at most 4]",
      .variable = "GRADFOLDD_IO_THREADS"},
     {.name = "kernels",
      .value = "NAME",
      .kind = OPTION_WORD,
      .words = kernel_words,
-     .help = "CPU instructions that sum tensors: auto, scalar, avx2 or avx512. The\n"
-             "sums are the same with all of them",
+     .help = "instruction set for summing tensors: auto, scalar, avx2 or avx512. All\n"
+             "of them give the same sums",
      .default_text = "auto",
      .variable = "GRADFOLDD_KERNELS"},
     {.name = "log-level",
      .value = "LEVEL",
      .kind = OPTION_WORD,
      .words = level_words,
-     .help = "log messages of this level and of more serious ones: error, warn, info\n"
-             "or debug",
+     .help = "lowest severity of the messages to log: error, warn, info or debug",
      .default_text = "info",
      .variable = "GRADFOLDD_LOG_LEVEL"},
     {.name = "log-format",
@@ -203,23 +211,24 @@ const struct command_option options_table[] = {
     {.name = "run",
      .value = "COMMAND [ARGUMENT]...",
      .kind = OPTION_TEXT,
-     .help = "start a throwaway server, run the command with its address in\n"
-             "GRADFOLD_SERVER, and exit with the command's status. This must be the\n"
-             "last option. It ignores the variables of all other options, and changes\n"
-             "the defaults to free ports, no state and --log-level warn"},
+     .help = "start a throwaway server, run COMMAND with the server's address in\n"
+             "GRADFOLD_SERVER, and exit with the command's status. --run must be the\n"
+             "last option. The server then ignores all GRADFOLDD_ variables, and\n"
+             "defaults to free ports, no state directory and --log-level warn"},
     {.name = "help", .letter = 'h', .kind = OPTION_PRINT, .help = "print the options and exit"},
     {.name = "version", .kind = OPTION_PRINT, .help = "print the version and exit"},
     {.name = "member",
      .heading = "Internal options, which gradfold sets when it starts a server itself:",
      .kind = OPTION_SWITCH,
-     .help = "for `gradfold worker --listen`: coordinate no step until that command\n"
-             "has found out that this machine's state is not stale",
+     .help = "do not coordinate any step until `gradfold worker --listen` has\n"
+             "confirmed that this machine's state is current",
      .default_text = "off",
      .variable = "GRADFOLDD_MEMBER"},
     {.name = "private",
      .kind = OPTION_SWITCH,
-     .help = "serve one training, with a new token and without state or HTTP, and stop\n"
-             "when its ranks have ended. The backend of torch.distributed uses this",
+     .help = "serve a single training run of the torch.distributed backend, with a new\n"
+             "token, no state directory and no HTTP. The server stops when the ranks\n"
+             "have exited",
      .default_text = "off",
      .variable = "GRADFOLDD_PRIVATE"},
     {.name = NULL},
@@ -228,8 +237,9 @@ const struct command_option options_table[] = {
 void options_print_help(FILE *out)
 {
     fputs("Usage: gradfoldd [OPTION]...\n"
-          "The gradfold server. It sums the gradients of distributed training.\n\n"
-          "For a test: gradfoldd [OPTION]... --run COMMAND [ARGUMENT]...\n\n"
+          "Runs the gradfold server, which sums the gradients that training workers push.\n\n"
+          "To run a test against a temporary server:\n"
+          "  gradfoldd [OPTION]... --run COMMAND [ARGUMENT]...\n\n"
           "Options:\n",
           out);
     command_line_help(out, options_table);

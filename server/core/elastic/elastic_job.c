@@ -135,7 +135,7 @@ enum code elastic_job_admit_part(const struct job *job, const struct part *part,
             error, CODE_CONFLICT,
             "it has gradients, but no checkpoint. `gradfoldctl delete` frees the name");
     if (part->kind == PART_CHECKPOINT && job != NULL)
-        return error_set(error, CODE_CONFLICT, "it is not an elastic job. Take another name");
+        return error_set(error, CODE_CONFLICT, "it is not an elastic job. Choose a different name");
     if (!part_takes_partial_sums(part)) {
         /* The part without a name is missing between two placements, but is not free. */
         if (elastic != NULL && part->name[0] == '\0')

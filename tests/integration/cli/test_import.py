@@ -138,7 +138,7 @@ class Import(Case):
         command = [binary(), "import", "-q", self.new, self.path("a.safetensors")]
         subprocess.run(command, env=self.environment(), check=True, timeout=SECONDS)
         for job in (self.old, self.new, self.create([node("a", "f32", [1])])):
-            self.assertIn("Take another name", self.error("import", job, "a.safetensors"))
+            self.assertIn("Choose a different name", self.error("import", job, "a.safetensors"))
         self.assertEqual(self.train(self.new, 6)[1], 5)
         self.output("delete", self.old)
         self.output("import", self.old, "a.safetensors")

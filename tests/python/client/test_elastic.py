@@ -541,7 +541,8 @@ def test_a_mistake_shows_with_one_worker(client, name, logged, mistake, text):
     if text is None:
         train()
         assert (
-            logged(r"computed twice, and gave another gradient: 1 of 1 arrays differ, 'w' by") == 1
+            logged(r"computed twice, and gave a different gradient: 1 of 1 arrays differ, 'w' by")
+            == 1
         )
     else:
         with pytest.raises(gradfold.InvalidArgument, match=text):
@@ -566,7 +567,7 @@ def test_a_failed_check_does_not_delete_the_job_of_another_worker(client, name):
     rest = sound.each_step(6)
     next(rest)
     faulty = Worker(client, name)
-    with pytest.raises(gradfold.InvalidArgument, match="undone and repeated.* The job stays"):
+    with pytest.raises(gradfold.InvalidArgument, match="undone and repeated.* The job was kept"):
         for number, step in enumerate(faulty.each_step(6)):
             faulty.state["w"] += number * step
     list(rest)

@@ -108,7 +108,7 @@ def test_the_zeros_of_a_lost_step_cannot_end_the_job(when, caplog, monkeypatch):
                     loop.finish()
                 if has_converged and when == "after a break":
                     break
-            assert "its state is no model" in caplog.text
+            assert "its state is not a valid model" in caplog.text
             loop.finish()
         assert bits(other.run(20).state) == expected(20)
 

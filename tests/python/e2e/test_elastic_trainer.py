@@ -165,7 +165,7 @@ def test_a_worker_that_differs_is_refused_and_the_difference_is_named(training, 
         ({"flaw": "one other text"}, "the data for training"),
         (
             {"flaw": "one other frozen weight"},
-            "other frozen weights in 'model.base_model.model.lm_head",
+            "different frozen weights in 'model.base_model.model.lm_head",
         ),
     ):
         assert text in many.start("B", **options).refusal("B")

@@ -181,7 +181,7 @@ def test_an_existing_job_wins_against_a_later_checkpoint(run, name):
 def test_workers_may_differ_only_in_what_changes_no_result(run, name):
     run(name, stop=leaving_at(2))
     run(name, model={"seed": 1}, refused="GRADFOLD_ANY_FIRST_WEIGHTS=1")
-    run(name, model={"scale": 1.01}, refused="other frozen weights in 'model.frozen.weight'")
+    run(name, model={"scale": 1.01}, refused="different frozen weights in 'model.frozen.weight'")
     run(name, model={"seed": 1}, variables={"GRADFOLD_ANY_FIRST_WEIGHTS": "1"}, stop=leaving_at(3))
     assert "'model.head.bias'" in run(name, model={"head_seed": 1}, stop=leaving_at(4)).log
     local = {"logging_steps": 5, "per_device_eval_batch_size": 3, "dataloader_num_workers": 1}

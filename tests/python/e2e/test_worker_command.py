@@ -267,7 +267,7 @@ def test_a_sigterm_that_also_reaches_the_loaders_loses_no_step(start, tmp_path, 
         processes += map(int, children.split())
     for process_id in reversed(processes):
         os.kill(process_id, signal.SIGTERM)
-    command.wait_for("the workers leave")
+    command.wait_for("the workers will exit")
     (tmp_path / "go").touch()
     assert command.status() == 143 and "Traceback" not in command.output()
     assert start("python", "-c", OWN_LOOP).wait_for(r"checkpoint of step (\d+)")[1] == "5"
@@ -316,8 +316,8 @@ def test_a_slow_folder_does_not_hold_back_the_upload_of_leave(
     script = script.replace('print("done", step + 1, flush=True)', "loop.leave()")
     words = "--job", name, "--server", running.unix, "--checkpoint-dir", "bucket"
     command = start(*words, "python", "-c", script, **mount)
-    command.wait_for("its server gets the state first")
-    assert "shows no progress" not in command.output().partition("gets the state first")[0]
+    command.wait_for("sends the state to its server first")
+    assert "shows no progress" not in command.output().partition("to its server first")[0]
     wait_until(lambda: gradfold.read_checkpoint(client, name, allow_older=True).step == 1, "a save")
 
 
@@ -370,7 +370,7 @@ def test_a_trainer_saves_its_step_at_sigterm(start, tmp_path):
     command = start(*words)
     command.wait_for("step 3")
     command.process.terminate()
-    command.wait_for("the workers leave")
+    command.wait_for("the workers will exit")
     (tmp_path / "go").touch()
     assert command.status() == 143 and "weights" not in command.output()
     steps = re.findall(r"^step (\d+)", command.output(), re.M)[-1]

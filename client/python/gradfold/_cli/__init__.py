@@ -16,14 +16,15 @@ logger = logging.getLogger(__name__)
 
 _HELP = """\
 Usage: gradfold COMMAND [OPTION]... [ARGUMENT]...
-Starts elastic workers. To show, export or delete a job, use gradfoldctl.
+Runs a training script as elastic workers, which you can kill or add at any time.
+To show, export or delete a job, use gradfoldctl.
 
 Commands:
   worker        run a training script as elastic workers, one for each GPU
   join-command  print the command that adds another machine to a job
   token         print a join command for a machine that runs no server
 
-`gradfold help worker` lists the options."""
+To list the options of a command, run for example `gradfold help worker`."""
 
 _COMMANDS = ("worker", "join-command", "token")
 

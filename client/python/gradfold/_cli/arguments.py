@@ -27,5 +27,5 @@ def add_job_option(parser: Parser) -> None:
         default=os.environ.get(env.JOB) or None,
         type=_job_name,
         metavar="NAME",
-        help=f"name of the training; required [environment: {env.JOB}]",
+        help=f"name of the training job; required [environment: {env.JOB}]",
     )

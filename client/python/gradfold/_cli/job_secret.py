@@ -64,9 +64,9 @@ def check_is_not_replaced(directory: Path, secret: str) -> None:
     is_other = stored(directory) not in (None, secret)
     if is_other and hash_with(secret, "history") in _history(directory):
         raise CommandError(
-            f"cannot use this {env.SECRET}: the job on this machine has got a newer secret since. "
-            "Use the newer join command, which `gradfold join-command` prints. If the newer "
-            f"secret was a mistake, remove '{directory / _FILE}'"
+            f"cannot use this {env.SECRET}: the job on this machine has a newer secret. Use the "
+            "newer join command, which `gradfold join-command` prints. If the newer secret was a "
+            f"mistake, remove '{directory / _FILE}'"
         )
 
 

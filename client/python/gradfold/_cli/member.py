@@ -197,8 +197,8 @@ class Member(Presence):
         check()
         if not self.has_joined and self._has_result:
             logger.info(
-                "this machine has the job's result. For further steps, it needs another member, "
-                "or --continue-alone"
+                "this machine already stores the job's result. To train further steps, it must "
+                "reach another member, or be started with --continue-alone"
             )
         elif not self.has_joined:
             logger.info("until this machine has joined, a worker can only load the job's result")
@@ -269,7 +269,9 @@ class Member(Presence):
             self._saved = record
         except OSError as error:
             if not self._has_warned_of_disk:
-                logger.warning("cannot note the job's members in '%s': %s", self._directory, error)
+                logger.warning(
+                    "cannot save the list of the job's members in '%s': %s", self._directory, error
+                )
             self._has_warned_of_disk = True
 
     def _log_wait(self, reason: str) -> None:
@@ -298,11 +300,11 @@ class Member(Presence):
         silent = [address for address in tried if address not in present]
         facts = []
         if silent:
-            facts.append(f"none answers at {', '.join(silent[:SHOWN_ADDRESSES])}")
+            facts.append(f"no machine answers at {', '.join(silent[:SHOWN_ADDRESSES])}")
         if status.refusal[0] != b"\0":
             facts.append(to_str(status.refusal))
         if present:
-            facts.append(f"the machines at {', '.join(present)} do not train yet")
+            facts.append(f"the machines at {', '.join(present)} are not training yet")
         return f"{', and '.join(facts)}. {self._advice(status, missed)}"
 
     def _advice(self, status: CData, missed: list[str]) -> str:
@@ -354,8 +356,9 @@ class Member(Presence):
                 has_lost_one = True
         if has_lost_one and max(self._stages.values()) < lib.GF_STAGE_JOINED:
             logger.warning(
-                "this machine is alone now. It continues training, and rejoins the others when "
-                "they answer again. If they have also continued, the state with more steps is used"
+                "this machine is now the only member. It continues training, and rejoins the "
+                "others when they answer again. If they have also continued, the state with more "
+                "steps is used"
             )
 
 

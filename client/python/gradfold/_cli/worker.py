@@ -82,7 +82,7 @@ class Worker:
             )
         if status < 0:
             return (
-                f"was ended by signal {-status} ({signal.strsignal(-status)}). To join the job "
+                f"was killed by signal {-status} ({signal.strsignal(-status)}). To join the job "
                 "again, run the same command"
             )
         if status > 0:
@@ -101,7 +101,7 @@ class Worker:
                 "Python that has gradfold installed. For any other training, use torchrun"
             )
         if not has_result:
-            return "has left before the end of the job. The same command joins the job again"
+            return "has left before the end of the job. To rejoin the job, run the same command"
         return None
 
 
@@ -134,8 +134,9 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         "--server",
         default=os.environ.get(env.SERVER),
         metavar="ADDRESS",
-        help="server, or list of servers, to use; with --listen: members of the job to join "
-        f"[default: start a server on this machine] [environment: {env.SERVER}]",
+        help="address of the server to use, or a comma-separated list of addresses. With --listen, "
+        "these are the members of the job that this machine joins [default: start a server on this "
+        f"machine] [environment: {env.SERVER}]",
     )
     parser.add_argument(
         "--listen",
@@ -160,31 +161,32 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         "--state-dir",
         type=Path,
         metavar="DIR",
-        help="where the server of this machine keeps the job "
-        "[default: ~/.local/state/gradfold-workers/NAME]",
+        help="directory in which this machine's server stores the job [default: "
+        "~/.local/state/gradfold-workers/NAME]",
     )
     parser.add_argument(
         "--checkpoint-dir",
         default=os.environ.get(env.CHECKPOINT_DIR) or None,
         type=folder.absolute,
         metavar="URL",
-        help="bucket such as s3://bucket/jobs, or existing shared directory, from which the job "
-        f"resumes after the loss of all machines [environment: {env.CHECKPOINT_DIR}]",
+        help="also save checkpoints to a bucket, such as s3://bucket/jobs, or to an existing "
+        "shared directory. From there, the job resumes after the loss of all machines "
+        f"[environment: {env.CHECKPOINT_DIR}]",
     )
     parser.add_argument(
         "--checkpoint-every",
         type=_count,
         metavar="STEPS",
-        help="number of steps between checkpoints [default: as many as keep saving at about a "
-        "twentieth of the time]",
+        help="number of steps between checkpoints [default: chosen so that saving takes about 5 %% "
+        "of the time]",
     )
     parser.add_argument(
         "--rounding",
         default=os.environ.get(env.ROUNDING) or "off",
         choices=["off", "coarse", "fine"],
         metavar="MODE",
-        help="fine or coarse: round the gradients, so that a slow link carries fewer bytes "
-        f"[default: off] [environment: {env.ROUNDING}]",
+        help="off, fine or coarse. The last two round the gradients, so that fewer bytes cross a "
+        f"slow link [default: off] [environment: {env.ROUNDING}]",
     )
     parser.add_argument(
         "--microbatches",
@@ -201,17 +203,18 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         default=os.environ.get(env.LOCAL_STEPS) or None,
         type=_count,
         metavar="H",
-        help="exchange updates only once in H steps of a Trainer, for slow links. This changes "
-        f"the result of the training [default: 1] [environment: {env.LOCAL_STEPS}]",
+        help="train a Trainer's model for H steps on each worker between two exchanges, which "
+        "helps on slow links. This changes the result of the training [default: 1] [environment: "
+        f"{env.LOCAL_STEPS}]",
     )
     parser.add_argument(
         "--non-finite",
         default=os.environ.get(env.NON_FINITE) or "reject",
         choices=["reject", "propagate"],
         metavar="RULE",
-        help="reject: a gradient with a NaN or an infinity ends its worker. propagate: it reaches "
-        "the sum, for a script that drops such a step itself [default: reject] "
-        f"[environment: {env.NON_FINITE}]",
+        help="what happens if a gradient contains a NaN or an infinity. With reject, its worker "
+        "exits with an error. With propagate, the value reaches the sum, which suits a script that "
+        f"skips such steps itself [default: reject] [environment: {env.NON_FINITE}]",
     )
     parser.add_argument("command", nargs=argparse.REMAINDER, help=argparse.SUPPRESS)
     args = parser.parse_args(argv)
@@ -277,7 +280,9 @@ def _let_workers_leave(workers: list[Worker], mark: str, reports: str) -> None:
     try:
         loops = worker_command.processes_in_loop(reports) & leftovers.find(mark, sessions)
         leftovers.send(loops, signal.SIGTERM)
-        logger.info("the workers leave after their step. A second signal kills them")
+        logger.info(
+            "the workers will exit after their current step. A second signal kills them immediately"
+        )
         leftovers.wait(loops, math.inf)
         leftovers.send(leftovers.find(mark, sessions), signal.SIGTERM)
         leftovers.wait(set(sessions), math.inf)
@@ -344,8 +349,8 @@ def _warn_of_workers_without_job(workers: list[Worker], presence: Presence) -> N
     for worker in workers:
         if not worker.may_have_joined(presence):
             logger.warning(
-                "%s has not joined the job yet. That is fine if it still loads its model or data. "
-                "But a script that uses neither transformers' Trainer, nor Steps, nor an "
+                "%s has not joined the job yet. That is normal if it is still loading its model or "
+                "data. But a script that uses neither transformers' Trainer, nor Steps, nor an "
                 "ElasticLoop trains without the other workers",
                 worker.name,
             )
@@ -420,7 +425,8 @@ def _job_directory(args: argparse.Namespace) -> JobDirectory:
         shared = args.checkpoint_dir
         if shared and directory.resolve().is_relative_to(Path(shared).resolve()):
             raise CommandError(
-                "cannot use a --state-dir within the checkpoint folder: it has the job's secret",
+                "cannot use a --state-dir within the checkpoint folder: the state directory "
+                "contains the job's secret",
                 ExitStatus.USAGE,
             )
         return JobDirectory(directory, directory)
@@ -503,8 +509,8 @@ def _check_is_not_stale(args: argparse.Namespace, directory: Path) -> None:
     if others and not args.continue_alone:
         raise CommandError(
             f"cannot continue job '{args.job}' without --listen: the machines at "
-            f"{', '.join(others)} have taken part in its last step, and may have gone on. If they "
-            "are lost, add --continue-alone"
+            f"{', '.join(others)} took part in its last step, and may have continued training. If "
+            "they are permanently lost, add --continue-alone"
         )
     Record.remove(directory)
 
@@ -512,8 +518,8 @@ def _check_is_not_stale(args: argparse.Namespace, directory: Path) -> None:
 def _check_server(job: str, server: JobServer) -> None:
     if not server.is_running():
         raise CommandError(
-            f"cannot continue job '{job}': its server has ended, see '{server.log}'. "
-            "The same command starts the server again"
+            f"cannot continue job '{job}': its server has ended, see '{server.log}'. To restart "
+            "the server, run the same command"
         )
 
 

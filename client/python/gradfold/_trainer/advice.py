@@ -14,8 +14,8 @@ Trial = Callable[[list[Any], int], list[Any]]
 
 _BATCHES_PER_WORKER = 4  # so that unequal workers can get unequal shares
 _ONLY_LARGER_STEP = (
-    "So this script gains from more workers only with a larger step, which changes the training: "
-    "raise gradient_accumulation_steps in a new job"
+    "More workers can therefore speed up this script only with a larger step, which changes the "
+    "training: raise gradient_accumulation_steps in a new job"
 )
 _UNKNOWN = "No trial could show that smaller batches keep the gradient"
 

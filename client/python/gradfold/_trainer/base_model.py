@@ -119,8 +119,8 @@ class BaseModel:
                 continue
             if not is_trained:
                 raise errors.AlreadyExists(
-                    f"cannot join job '{self._job}': it has other frozen weights in '{name}'. For "
-                    "another base model, take another name for the job"
+                    f"cannot join job '{self._job}': it has different frozen weights in '{name}'. "
+                    "For a different base model, choose a different job name"
                 )
             replaced[name] = value.numel()
         if not replaced or os.environ.get(ANY_FIRST_WEIGHTS) == "1":
@@ -128,14 +128,14 @@ class BaseModel:
         # A new head or adapter often has no seed.
         if 2 * sum(replaced.values()) > sum(map(torch.numel, self._trainer.model.parameters())):
             raise errors.AlreadyExists(
-                f"cannot join job '{self._job}': it has begun with other weights, such as in "
-                f"'{min(replaced)}'. For another base model, take another name for the job. If the "
-                "script loads its own saved weights, or draws them without a seed, "
+                f"cannot join job '{self._job}': it was started with different weights, such as in "
+                f"'{min(replaced)}'. For a different base model, choose a different job name. If "
+                "the script loads its own saved weights, or draws them without a seed, "
                 f"{ANY_FIRST_WEIGHTS}=1 continues the job"
             )
         log_line(
-            f"job '{self._job}' has begun with other weights in {len(replaced)} tensors, such as "
-            f"'{min(replaced)}', and this worker takes those of the job. To train its own, take "
-            "another name for the job",
+            f"job '{self._job}' was started with different weights in {len(replaced)} tensors, "
+            f"such as '{min(replaced)}', and this worker loads the job's weights. To train this "
+            "worker's own weights, choose a different job name",
             is_warning=True,
         )

@@ -64,12 +64,13 @@ def _reasons(trainer: Any, is_trial: bool) -> Iterator[str]:
         yield "each worker would adapt the entropy bonus by itself. Set use_adaptive_entropy=False"
     generation = getattr(args, "steps_per_generation", None) or 1
     if generation > 1 and not hasattr(trainer, patches.TRL_GENERATED):
-        yield f"it has its own way to generate for several batches. {USE_TORCHRUN}"
+        yield f"it has its own way of generating for several batches. {USE_TORCHRUN}"
     if getattr(args, "num_iterations", 1) > 1 or args.gradient_accumulation_steps % generation:
         batches = math.ceil(args.gradient_accumulation_steps / generation) * generation
         yield (
-            "it keeps completions for later batches, which a worker that joins would lack. Set "
-            f"num_iterations=1 and gradient_accumulation_steps={batches}. That changes the training"
+            "it keeps completions for later batches, which a worker that joins would not have. Set "
+            f"num_iterations=1 and gradient_accumulation_steps={batches}. That changes the "
+            "training"
         )
 
 
@@ -216,8 +217,8 @@ class OutsideArrays:
         for path in changed:
             if _path_text(path) in weights:
                 raise refusal(
-                    f"each batch changes 'trainer.{_path_text(path)}', which is no trained weight. "
-                    f"Each worker would have different values. {USE_TORCHRUN}"
+                    f"each batch changes 'trainer.{_path_text(path)}', which is not a trained "
+                    f"weight. Each worker would have different values. {USE_TORCHRUN}"
                 )
         self._scratch = {
             _owner(path) for path, sample in self._samples.items() if before.get(path) != sample
@@ -226,8 +227,9 @@ class OutsideArrays:
     def check_steps(self) -> None:
         for path in self._changed():
             raise refusal(
-                f"its steps change 'trainer.{_path_text(path)}', which is no trained weight, such "
-                f"as a moving average. A worker that joins would lack that. {USE_TORCHRUN}"
+                f"its steps change 'trainer.{_path_text(path)}', which is not a trained weight, "
+                "such as a moving average. A worker that joins would not have that value. "
+                f"{USE_TORCHRUN}"
             )
 
     def accept_changes(self) -> None:

@@ -242,4 +242,4 @@ class OuterSteps:
 
     def check_count(self) -> None:
         if self._trainer.state.global_step != self._first_step + self._given_steps - 1:
-            raise checks.refusal("it has its own way to count steps")
+            raise checks.refusal("it has its own way of counting steps")

@@ -359,8 +359,8 @@ class Worker:
         if job_step <= self._job_step:
             raise RuntimeError(
                 f"cannot continue job '{self._job}': it was replaced by a different run, whose "
-                f"checkpoint is of step {job_step}. A Trainer cannot go back. Start this worker "
-                "again"
+                f"checkpoint is of step {job_step}. A Trainer cannot return to an earlier step. "
+                "Start this worker again"
             )
         self._job_step, self._is_step_waiting = job_step, True
         self._told_at = time.monotonic()
@@ -441,7 +441,7 @@ class Worker:
         is_same = None in (checksum, progress.checksum) or checksum == progress.checksum
         if (progress.epoch, progress.batches) != (self._epoch, batches) or not is_same:
             raise checks.refusal(
-                f"up to step {self._job_step}, it has read other data than the worker whose "
+                f"up to step {self._job_step}, it has read different data than the worker whose "
                 f"checkpoint job '{self._job}' has. Give all workers the same files, and the same "
                 "dataloader_num_workers. Choose an epoch's data in on_epoch_begin(), not before"
             )
@@ -454,7 +454,7 @@ class Worker:
         if self._reader.batches == 0 or progress.checksum is not None:
             raise checks.refusal(
                 f"its data ends in epoch {self._epoch}, before step {self._job_step}. Give all "
-                "workers the same data, and let each pass over it begin anew"
+                "workers the same data, and make each pass over the data start from the beginning"
             )
         progress.epoch += 1
         progress.batches -= math.ceil(self._reader.batches / whole) * whole
@@ -588,7 +588,7 @@ class Worker:
         if trainer.state.global_step != step:
             raise checks.refusal(
                 f"it has made {trainer.state.global_step} updates where the job has made {step}. "
-                "So it has its own way to count steps"
+                "So it has its own way of counting steps"
             )
         shares = self._microbatches.shares(batches, self._microbatches.count)
         self._microbatches.batch_norm.begin_step()
