@@ -156,7 +156,7 @@ def test_old_disks_do_not_give_their_training_to_a_new_job_that_still_loads(clus
     for old in old_machines:
         old.run([*new.printed_join_command()[:-2], *cluster.program])
     for old in old_machines:
-        old.wait_for(f"{WAITS}.*{new.endpoint}.* do not train yet")
+        old.wait_for(f"{WAITS}.*{new.endpoint}.* are not training yet")
     new.kill()
     new.run(cluster.first_command()).wait_for(f"job '{JOB}' is new")
     for old in old_machines:
@@ -167,7 +167,7 @@ def test_the_last_machine_continues_beside_an_empty_disk_at_an_address_of_its_li
     first, second = cluster.start(add(cluster, 2))
     line = second.train(3).asked_join_command()
     first.kill()
-    second.wait_for("this machine is alone now")
+    second.wait_for("this machine is now the only member")
     second.train(8).process.terminate()
     assert second.status() == 143
     first.erase_disk()
@@ -178,7 +178,7 @@ def test_the_last_machine_continues_beside_an_empty_disk_at_an_address_of_its_li
 def test_a_machine_that_is_cut_off_says_so_and_meets_the_others_again(cluster):
     first, second, third = cluster.start(add(cluster, 3))
     cluster.partition([third])
-    third.wait_for("this machine is alone now")
+    third.wait_for("this machine is now the only member")
     first.wait_for(f"the machine at {third.endpoint} is lost")
     third.train(2)
     cluster.heal()

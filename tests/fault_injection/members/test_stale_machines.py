@@ -60,7 +60,9 @@ def test_two_machines_wait_for_the_third_of_their_last_step(cluster):
     for machine in office:
         machine.run(machine.words)
     for machine in office:
-        machine.wait_for(f"{WAITS}.*do not train yet.*The machines at {rented.endpoint} took part")
+        machine.wait_for(
+            f"{WAITS}.*are not training yet.*The machines at {rented.endpoint} took part"
+        )
         expect_no_training(machine)
 
 
@@ -110,7 +112,7 @@ def test_each_join_command_that_was_answered_stays_valid(cluster):
     second.kill()
     second.run(newer_join_command).train()
     first.kill()
-    second.wait_for("this machine is alone now")
+    second.wait_for("this machine is now the only member")
     second.train(8).kill()
     cluster.expect_oracle([second.run(older_join_command)])
 
