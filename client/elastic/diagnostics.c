@@ -117,7 +117,8 @@ void diagnose_lag(gf_loop *loop)
                  ", and has computed nothing while the job has done %" PRIu64
                  " steps. Its link or its update is slower than a step of the others, or it loads "
                  "a checkpoint for longer than the servers keep the means. It keeps trying, at "
-                 "increasing intervals",
+                 "increasing intervals. To let it take part, make a step longer, for example with "
+                 "more micro-batches",
                  loop->job.position.step, done, done - loop->behind_since_step);
     }
 }

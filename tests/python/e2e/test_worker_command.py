@@ -110,7 +110,7 @@ def start(tmp_path):
 @pytest.mark.parametrize(
     "script, message",
     [
-        ("true", "has seen no call of train()"),
+        ("true", "has exited without joining job"),
         ("python pretends.py . && python pretends.py .; true", "train() a second time, which was"),
         ("python pretends.py . && exit 7", "has ended with status 7"),
         ("timeout 1 python pretends.py never; true", "has left before the end of the job"),

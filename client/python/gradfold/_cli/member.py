@@ -326,7 +326,9 @@ class Member(Presence):
         if status.has_checkpoint:
             return (
                 f"{who} may have continued. This machine has saved step {status.checkpoint_step}. "
-                "If the others are lost, add --continue-alone"
+                "If the others have finished the job, run their command again on one of them, and "
+                "this machine will load the result. If they are permanently lost, add "
+                "--continue-alone"
             )
         return (
             f"{who} may have continued. This machine's server has no checkpoint. If the others "

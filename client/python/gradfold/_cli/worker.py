@@ -96,9 +96,9 @@ class Worker:
             has_result = presence.has_result()
         if has_result is None:
             return (
-                "has ended, and gradfold has seen no call of train() of transformers' Trainer, "
-                f"and no elastic loop of job '{job}'. The command needs one of them, in C or in a "
-                "Python that has gradfold installed. For any other training, use torchrun"
+                f"has exited without joining job '{job}'. The script must use transformers' "
+                "Trainer, gradfold.torch.Steps or an elastic loop, and its Python must have "
+                "gradfold installed. To convert a plain PyTorch loop to Steps, see docs/pytorch.md"
             )
         if not has_result:
             return "has left before the end of the job. To rejoin the job, run the same command"
