@@ -45,8 +45,8 @@ void trust_free(struct trust *trust);
 MUST_USE int trust_begin(struct trust *trust, struct stream *stream, const char *host);
 
 /* The same check for connections that another library makes with this context. The trust must exist
- * as long as the context. */
-void trust_lend(struct trust *trust, SSL_CTX *context, const char *host);
+ * as long as the context. Returns false if memory is missing. */
+MUST_USE bool trust_lend(struct trust *trust, SSL_CTX *context, const char *host);
 
 /* Why is the server of the last handshake not the right one? Returns NULL if the handshake failed
  * for a different reason. */
