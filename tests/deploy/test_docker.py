@@ -411,6 +411,11 @@ def push_and_pull():
     return f"gradfold --version\n{start_server}{AWAIT_SERVER}\npython3 -c {program}"
 
 
+def test_the_tests_of_the_quick_start_pass(engine):
+    """The container has a newer Debian than CI, and no right to make namespaces."""
+    assert on_new_machine(engine, "tests/run").endswith(" 0 failed\n")
+
+
 def test_the_installation_with_pip(engine):
     install = pasted("README.md", "pip install .")
     assert install == pasted("docs/quickstart.md", "pip install .")

@@ -9,6 +9,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
+#include <sys/statvfs.h>
 #include <sys/time.h>
 #include <sys/wait.h>
 #include <time.h>
@@ -249,4 +250,10 @@ double gradfoldd_metric(const struct gradfoldd *d, const char *name)
     }
     free(text);
     return value;
+}
+
+bool dev_shm_has_room(void)
+{
+    struct statvfs shm;
+    return statvfs("/dev/shm", &shm) == 0 && (uint64_t)shm.f_bavail * shm.f_frsize >= 1u << 30;
 }

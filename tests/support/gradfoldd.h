@@ -37,6 +37,9 @@ bool gradfoldd_look(const struct gradfoldd *d, uint64_t *resident_bytes, unsigne
 /* Returns a blocking TCP connection to "1.2.3.4:port" with timeouts of 5 s, or -1. */
 int connect_to(const char *address);
 
+/* Is /dev/shm large enough for a state directory? In a container, it has only 64 MB by default. */
+bool dev_shm_has_room(void);
+
 /* Monotonic clock. */
 int64_t now_ms(void);
 

@@ -4,11 +4,15 @@ Tests also send invalid requests. So here an enum takes any number, a string any
 several members."""
 
 import subprocess
+import warnings
 from pathlib import Path
 
-from google.protobuf import descriptor_pb2, message_factory
-from google.protobuf.internal.encoder import _VarintBytes as varint
-from google.protobuf.message import DecodeError
+# Warnings are errors in the tests, but the protobuf 3.21 of Debian 13 has deprecated code.
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore", DeprecationWarning)
+    from google.protobuf import descriptor_pb2, message_factory
+    from google.protobuf.internal.encoder import _VarintBytes as varint
+    from google.protobuf.message import DecodeError
 
 Field = descriptor_pb2.FieldDescriptorProto
 _FOLDER = Path(__file__).resolve().parents[2] / "proto"

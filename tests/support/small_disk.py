@@ -43,7 +43,8 @@ class SmallDisk:
             stdout=subprocess.PIPE,
         )
         if self.holder.stdout.readline() != b"\n":
-            raise AssertionError(f"cannot mount {kind} in a namespace of its own")
+            self.close()
+            raise unittest.SkipTest(f"needs the right to mount {kind} in a namespace of its own")
         self.state_dir = os.path.join(self.folder.name, "state")
         self.filler = f"/proc/{self.holder.pid}/root{self.folder.name}/filler"
 

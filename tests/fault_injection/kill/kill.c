@@ -462,7 +462,7 @@ int main(int argc, char **argv)
                                             {NULL, 0, NULL, 0}};
     static struct killing k = {
         .kills = 100, .seed = 1, .pause_ms_max = 150, .folder = "/dev/shm/gradfold-kill-XXXXXX"};
-    bool disk = false;
+    bool disk = !dev_shm_has_room();
     for (int option; (option = getopt_long(argc, argv, "", options, NULL)) != -1;) {
         if (option == 'g')
             k.program = optarg;
@@ -472,13 +472,13 @@ int main(int argc, char **argv)
             k.seed = strtoull(optarg, NULL, 10);
         else if (option == 'm')
             k.shared = true;
-        else if (option == 'd') {
-            snprintf(k.folder, sizeof k.folder, "/var/tmp/gradfold-kill-XXXXXX");
+        else if (option == 'd')
             disk = true;
-        } else
+        else
             return 2;
     }
     if (disk) { /* a start and a round take longer */
+        snprintf(k.folder, sizeof k.folder, "/var/tmp/gradfold-kill-XXXXXX");
         k.pause_ms_max = 900;
         k.kills = (k.kills + 3) / 4;
     }

@@ -151,16 +151,19 @@ int main(int argc, char **argv)
     char state[64] = "/dev/shm/gradfold-restart-XXXXXX";
     const char *program = NULL;
     uint64_t pushes = 100000;
+    bool disk = !dev_shm_has_room();
     for (int option; (option = getopt_long(argc, argv, "", options, NULL)) != -1;) {
         if (option == 'g')
             program = optarg;
         else if (option == 'p')
             pushes = strtoull(optarg, NULL, 10);
         else if (option == 'd')
-            snprintf(state, sizeof state, "/var/tmp/gradfold-restart-XXXXXX");
+            disk = true;
         else
             return 2;
     }
+    if (disk)
+        snprintf(state, sizeof state, "/var/tmp/gradfold-restart-XXXXXX");
     if (program == NULL || pushes == 0 || mkdtemp(state) == NULL) {
         fprintf(stderr, "restart: --gradfoldd or %s is missing\n", state);
         return 2;

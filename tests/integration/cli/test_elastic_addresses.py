@@ -36,6 +36,8 @@ class ElasticServers(Case):
         self.expect_deleted(clones)
 
     def test_delete_reaches_each_address_of_a_name(self):
+        if subprocess.run(["unshare", "-rm", "true"], capture_output=True, check=False).returncode:
+            self.skipTest("needs the right to make namespaces")
         first = self.serve()
         port = first.address[1]
         servers = [first, self.serve(listen=[f"127.0.0.2:{port}"])]

@@ -52,6 +52,14 @@ def make_certificate(folder, name, *options):
     return certificate, key
 
 
+def validity_options(days):
+    """OpenSSL 3.5 refuses negative days, but has options for dates, which OpenSSL 3.0 lacks."""
+    usage = subprocess.run(["openssl", "x509", "-help"], capture_output=True, check=False)
+    if int(days) < 0 and b"-not_after" in usage.stdout + usage.stderr:
+        return "-not_before", "20200101000000Z", "-not_after", "20200102000000Z"
+    return "-days", days
+
+
 def sign_certificate(folder, issuer, issuer_key, name, usage, days):
     """Returns the files of a new certificate that the issuer has signed."""
     certificate, key, request = (
@@ -85,8 +93,7 @@ def sign_certificate(folder, issuer, issuer_key, name, usage, days):
             issuer_key,
             "-out",
             certificate,
-            "-days",
-            days,
+            *validity_options(days),
             "-extfile",
             file.name,
         )
@@ -281,7 +288,7 @@ class Tls(unittest.TestCase):
 
     def test_the_first_message_can_be_as_long_as_that_of_a_browser_but_not_much_longer(self):
         usual, long = any_server(), any_server()
-        usual.set_alpn_protocols(["a" * 250] * 12)
+        usual.set_alpn_protocols(["a" * 250] * 8)  # OpenSSL 3.5 adds a key of 1.2 kB
         long.set_alpn_protocols(["a" * 250] * 20)
         self.secure(context=usual)
         with self.assertRaises((ssl.SSLError, ConnectionError)):
