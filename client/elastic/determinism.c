@@ -41,7 +41,7 @@ static bool fail_determinism_check(gf_loop *loop)
     const char *outcome = "The job was kept. Delete it if all its workers run this program";
     if (job_abandon(&loop->job))
         outcome = "The job was deleted, so a corrected program starts from the beginning";
-    report(&loop->job.failure, plain.code, "%.440s. %s", plain.message, outcome);
+    report(&loop->job.failure, plain.code, "%.430s. %s", plain.message, outcome);
     return false;
 }
 

@@ -318,8 +318,9 @@ class Steps:
         if not self._data.go_to(self._position):
             raise RuntimeError(
                 f"cannot make step {step} of job '{self._job}': in epoch {self.epoch}, this worker "
-                "reads other data than the job has read, or none. Give all workers the same files "
-                "and the same num_workers, and let each pass over the data begin anew"
+                "reads different data than the job has read, or none. Give all workers the same "
+                "files and the same num_workers, and make each pass over the data start from the "
+                "beginning"
             )
         if self._steps_made == 0:
             self._frozen_samples = self._sample_frozen_weights()

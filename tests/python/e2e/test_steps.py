@@ -197,7 +197,7 @@ class CountingRows(Rows):
     "make_loader, remedy",
     [
         (lambda: DataLoader(CountingRows(), 4), "keep no counter"),
-        (lambda: iter(DataLoader(Rows(), 4)), "each pass over the data begin anew"),
+        (lambda: iter(DataLoader(Rows(), 4)), "each pass over the data start from the beginning"),
         (lambda: DataLoader(Rows(), 4, num_workers=1, in_order=False), "Remove that option"),
     ],
 )
@@ -216,7 +216,7 @@ def test_a_worker_whose_later_data_differ_is_refused():
     order = list(range(trainings.ROWS))
     train(*new_steps(DataLoader(Rows(), 4, sampler=order)), count=3)
     order[20:] = reversed(order[20:])
-    with pytest.raises(RuntimeError, match="reads other data"):
+    with pytest.raises(RuntimeError, match="reads different data"):
         train(*new_steps(DataLoader(Rows(), 4, sampler=order)), count=4)
 
 

@@ -105,8 +105,11 @@ def test_the_adapter_is_that_of_one_undisturbed_worker(tmp_path):
 
         os.kill(*ann.servers(), signal.SIGKILL)
         assert ann.status() == 1
-        shutil.rmtree(ann.folder / ".local/state/gradfold-workers")
-        start(ann, [*first, *training])
+        # With a new secret, the server would have a key that cy's token does not accept.
+        jobs = ann.folder / ".local/state/gradfold-workers"
+        secret = (jobs / "chat/secret").read_text().strip()
+        shutil.rmtree(jobs)
+        start(ann, ["env", f"GRADFOLD_SECRET={secret}", *first, *training])
         cy.wait_for("has lost job")
         assert (cy.status(), ann.status()) == (0, 0), hosts.outputs()
 

@@ -331,9 +331,9 @@ class Member(Presence):
                 "--continue-alone"
             )
         return (
-            f"{who} may have continued. This machine's server has no checkpoint. If the others "
-            "are lost, but a checkpoint folder or workers with a token still have the model, add "
-            "--continue-alone"
+            f"{who} may have continued. This machine's server has no checkpoint. If the others are "
+            "permanently lost, but a checkpoint folder or workers with a token still have the "
+            "model, add --continue-alone"
         )
 
     def _log_changes(self, others: list[CData]) -> None:

@@ -268,9 +268,9 @@ class Reader:
         if not self.first_step or _checksum_of(self.first_step) != checksum:
             raise refusal(
                 "its first batches are missing or different when they are read again with the same "
-                "seeds, so no other worker could read the same data. Let each pass over the data "
-                "begin anew: keep no counter, shuffle only a copy of a list, and draw from the "
-                "global generator of random, NumPy or PyTorch"
+                "seeds, so no other worker could read the same data. Make each pass over the data "
+                "start from the beginning: keep no counter, shuffle only a copy of a list, and "
+                "draw from the global generator of random, NumPy or PyTorch"
             )
         shared_checksum = _checksum_of(self.first_step, with_floats=False)
         self.settings: dict[str, Any] = {"the data of the first step": f"{shared_checksum:08x}"}
