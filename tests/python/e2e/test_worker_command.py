@@ -448,7 +448,7 @@ if __name__ == "__main__":
     words = ["--server", running.unix, "sh", "-c", "python draws.py; python draws.py"]
     commands = [start(*words), start("--job", "other", *words)]
     assert [command.status() for command in commands] == [1, 1]
-    first, second = (re.findall(r"script .*", command.output()) for command in commands)
+    first, second = (re.findall(r"script \d.*", command.output()) for command in commands)
     assert first == second and len(set(first)) == 2
     assert len(set(re.findall(r"child .*", commands[0].output() + commands[1].output()))) == 4
 
