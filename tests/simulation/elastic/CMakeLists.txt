@@ -10,15 +10,15 @@ gradfold_test(test_elastic_sim
     ARGUMENTS --seeds $<IF:$<CONFIG:Dev>,6,30>)
 target_include_directories(test_elastic_sim PRIVATE .. ${fold_tests})
 set_source_files_properties(trainer.c PROPERTIES COMPILE_OPTIONS -O3) # vector instructions
-set_tests_properties(test_elastic_sim PROPERTIES TIMEOUT 300)
 # Only these seeds have machines that return with a stale disk. Such a history is short.
 add_test(NAME test_elastic_sim_returns
     COMMAND test_elastic_sim --from 4 --stride 12 --seeds $<IF:$<CONFIG:Dev>,10,100>)
-set_tests_properties(test_elastic_sim_returns PROPERTIES TIMEOUT 300)
 # In these histories, all workers are far from all servers.
 add_test(NAME test_elastic_sim_long_paths
     COMMAND test_elastic_sim --from 5 --stride 12 --seeds $<IF:$<CONFIG:Dev>,4,30>)
-set_tests_properties(test_elastic_sim_long_paths PROPERTIES TIMEOUT 300)
+# With ASan on a busy machine, these tests can take more than five minutes.
+set_tests_properties(test_elastic_sim test_elastic_sim_returns test_elastic_sim_long_paths
+    PROPERTIES TIMEOUT 900)
 if(CMAKE_C_FLAGS MATCHES "--coverage")
     target_compile_definitions(test_elastic_sim PRIVATE WITH_COVERAGE)
 endif()
