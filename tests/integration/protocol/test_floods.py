@@ -106,8 +106,15 @@ class Floods(unittest.TestCase):
 
     def test_clients_with_an_answer_have_limited_places(self):
         """With few descriptors, the server has 512 such places."""
-        self.start(preexec=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096)))
-        self.expect_replaced(self.answered(516), 4)
+        # On a busy machine, the first clients can time out before the last ones have connected.
+        # The places are then never full, so such an attempt shows nothing.
+        for _ in range(5):
+            self.start(preexec=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096)))
+            strangers = self.answered(516)
+            if "no Hello in time" not in self.server.log():
+                break
+            self.doCleanups()
+        self.expect_replaced(strangers, 4)
 
     def test_a_user_of_the_unix_socket_counts_as_one_with_any_addresses(self):
         self.start(unix=True)
