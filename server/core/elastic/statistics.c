@@ -25,7 +25,7 @@ static void add_event(struct elastic_statistics *statistics, const char *kind, c
 }
 
 /* All averages restart, because the times of a step depend on the set of workers. */
-static void note_presence(const struct worker *worker, const char *kind, uint64_t now_ms)
+static void note_worker_event(const struct worker *worker, const char *kind, uint64_t now_ms)
 {
     struct elastic_job *elastic = worker->elastic;
     char line[sizeof worker->name + 32];
@@ -55,7 +55,7 @@ void statistics_note_claim(struct worker *worker, const struct claim_offer *clai
     struct step_times *times = &worker->times;
     if (worker->number == 0 && worker_has_position(worker)) {
         worker->number = ++worker->elastic->statistics.joined_workers;
-        note_presence(worker, "worker joined", now_ms);
+        note_worker_event(worker, "worker joined", now_ms);
     }
     if (claim->phase_us == NULL)
         return;
@@ -89,7 +89,7 @@ void statistics_note_departure(struct worker *worker, bool is_lost, uint64_t now
         return;
     worker->number = 0;
     worker->elastic->statistics.lost_workers += is_lost;
-    note_presence(worker, is_lost ? "worker lost" : "worker left", now_ms);
+    note_worker_event(worker, is_lost ? "worker lost" : "worker left", now_ms);
 }
 
 /* Workers can disagree about a server. The first one that reports an exclusion is shown, until it
