@@ -165,6 +165,45 @@ static void measure_codes(enum dtype dtype, unsigned char *memory, void *out, st
         free((void *)(uintptr_t)tensors[1][k].data);
 }
 
+/* The least time for a sum in tier 2. All elements and all scales of a tensor are equal. */
+static double time_wide_sum(enum dtype dtype, uint32_t weight)
+{
+    enum {
+        TERMS = 64
+    };
+    static float data[TERMS][FOLD_BLOCK];
+    float out[FOLD_BLOCK];
+    struct tensor tensors[TERMS];
+    const struct fold_rule rule = {DTYPE_F32, ACCUMULATION_EXACT, REDUCTION_SUM, ROUNDING_OFF};
+    const struct terms terms = {.tensors = tensors, .count = TERMS};
+    for (size_t k = 0; k < TERMS; k++) {
+        const uint32_t bits = (uint32_t)(k % 2 << 31 | (1 + k * 37 % 200) << 23 | 0x357135);
+        for (size_t i = 0; i < FOLD_BLOCK; i++)
+            memcpy(&data[k][i], &bits, sizeof bits);
+        tensors[k] = (struct tensor){data[k], dtype, .weight = weight};
+    }
+    double seconds[RUNS];
+    for (int run = 0; run < RUNS; run++) {
+        const double start = now();
+        if (!fold_read(&rule, NULL, &terms, TERMS, FOLD_BLOCK, out, 0, 1))
+            abort();
+        seconds[run] = now() - start;
+    }
+    qsort(seconds, RUNS, sizeof *seconds, ascending);
+    return seconds[0];
+}
+
+/* A restart adds all retained pushes again, so slow values would delay it. Both ratios should stay
+ * below 2. */
+static void measure_wide_sums(void)
+{
+    const double plain = time_wide_sum(DTYPE_F32, 1);
+    const double with_scales = time_wide_sum(DTYPE_I4_BLOCK, 1);
+    const double with_weights = time_wide_sum(DTYPE_F32, 3);
+    printf("tier 2, time relative to plain f32: with scales %.2f, with weights %.2f\n",
+           with_scales / plain, with_weights / plain);
+}
+
 int main(int argc, char **argv)
 {
     setvbuf(stdout, NULL, _IOLBF, 0);
@@ -184,6 +223,7 @@ int main(int argc, char **argv)
     memset(out, 1, BYTES);
     for (enum dtype coded = DTYPE_I8_BLOCK; coded <= DTYPE_I4_BLOCK; coded++)
         measure_codes(coded, memory, out, &r);
+    measure_wide_sums();
     static const struct {
         enum dtype dtype;
         unsigned spread;

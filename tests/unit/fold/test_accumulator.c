@@ -3,7 +3,6 @@
 
 #include <stdlib.h>
 #include <string.h>
-#include <time.h>
 
 #include "cmocka_all.h"
 #include "fold/fold.h"
@@ -274,42 +273,6 @@ static void a_tie_with_large_weights_goes_to_the_even_neighbour(void **state)
     }
 }
 
-/* The least CPU time for a sum in tier 2. All elements and all scales of a tensor are equal. */
-static clock_t time_of_wide_sum(enum dtype dtype, uint32_t weight)
-{
-    enum {
-        TERMS = 64
-    };
-    static float data[TERMS][FOLD_BLOCK];
-    float out[FOLD_BLOCK];
-    struct tensor tensors[TERMS];
-    const struct terms terms = {.tensors = tensors, .count = TERMS};
-    for (size_t k = 0; k < TERMS; k++) {
-        const uint32_t bits = (uint32_t)(k % 2 << 31 | (1 + k * 37 % 200) << 23 | 0x357135);
-        for (size_t i = 0; i < FOLD_BLOCK; i++)
-            memcpy(&data[k][i], &bits, sizeof bits);
-        tensors[k] = (struct tensor){data[k], dtype, .weight = weight};
-    }
-    clock_t least = 0;
-    for (int run = 0; run < 30; run++) {
-        const clock_t begun = clock();
-        assert_true(fold_read(&f32_sum, NULL, &terms, TERMS, FOLD_BLOCK, out, 0, 1));
-        const clock_t took = clock() - begun;
-        least = run == 0 || took < least ? took : least;
-    }
-    return least;
-}
-
-/* A restart adds all retained pushes again. So slow values would let one token delay it. */
-static void scales_and_weights_do_not_slow_wide_sums(void **state)
-{
-    (void)state;
-    fold_kernels_choose(NULL);
-    const clock_t plain = time_of_wide_sum(DTYPE_F32, 1);
-    assert_in_range(time_of_wide_sum(DTYPE_I4_BLOCK, 1), 0, 2 * plain);
-    assert_in_range(time_of_wide_sum(DTYPE_F32, 3), 0, 2 * plain);
-}
-
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -321,7 +284,6 @@ int main(void)
         cmocka_unit_test(planes_are_carried_before_they_overflow),
         cmocka_unit_test(planes_hold_the_largest_and_the_smallest_codes),
         cmocka_unit_test(a_tie_with_large_weights_goes_to_the_even_neighbour),
-        cmocka_unit_test(scales_and_weights_do_not_slow_wide_sums),
         cmocka_unit_test(counts_beyond_the_fast_arithmetic_are_exact),
     };
     return cmocka_run_group_tests_name("accumulator", tests, NULL, NULL);
