@@ -307,6 +307,12 @@ bool placement_plan(const struct core *core, const struct worker *asker,
         left_of(most(elastic_job_steps_done(elastic), elastic->saved_step), next->base.step);
     next->united_step = next->base.step;
     next->is_by_choice = !is_needed;
+    /* The successor's placement may have replaced the shards that a late worker still needed. That
+     * worker must follow the others, because a second successor would split the job. */
+    if (placement_is_handed_over(elastic, core->now_ms)) {
+        next->successor = elastic->placement.successor;
+        next->successor_ms = elastic->placement.successor_ms;
+    }
     next->n_servers = count_shard_servers(&choice, claim->chunks);
     for (size_t i = 0; i < next->n_servers; i++)
         next->servers[i] = choice.servers[i];

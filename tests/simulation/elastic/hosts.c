@@ -106,7 +106,10 @@ static bool perform(struct host *host, const struct action *action, struct event
 {
     switch (action->kind) {
     case ACTION_REPLY:
-        world.n_placements += action->reply->created && action->reply->part->kind == PART_GRADIENTS;
+        if (action->reply->created && action->reply->part->kind == PART_GRADIENTS) {
+            world.n_placements++;
+            host->n_placements++;
+        }
         send_reply(host, action->reply);
         wake_session(action->reply->peer);
         *next = (struct event){.kind = EVENT_SENT, .pull = action->reply->pull};

@@ -10,8 +10,9 @@
  *
  * Other histories have one of the plots in which machines return with a stale disk.
  *
- * Beside the promises of promises.c, the job has only one run, and a SIGTERM costs no worker a mean.
- * Each command that ends with status 0 has the one result of the job that it was asked to join. */
+ * Beside the promises of promises.c, the job has only one run. After a SIGTERM, all workers use the
+ * same coordinator, and none that was on time loses a mean. Each command that ends with status 0 has
+ * the one result of the job that it was asked to join. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -395,15 +396,30 @@ static bool all_keep_up(void)
     return with_slow_link == NOBODY;
 }
 
+/* The number of machines other than `leaving` that have opened a placement since the last reset. */
+static unsigned count_new_coordinators(const struct machine *leaving)
+{
+    unsigned n = 0;
+    machine_each (machine)
+        n += machine != leaving && world.hosts[machine->number].n_placements > 0;
+    return n;
+}
+
+/* A worker that still computes when its step ends may miss the last mean of a placement. That also
+ * happens between equal machines, if one of them executes a micro-batch speculatively. */
 static void preempt_machine(struct machine *machine)
 {
     await_step_of_all(furthest_step() + 2);
-    const unsigned n_lost_means = world.n_lost_means;
-    const bool is_calm = all_keep_up() && !has_stragglers;
+    const unsigned n_needless_losses = world.n_lost_means - world.n_late_means;
+    const bool is_calm = all_keep_up();
+    for (unsigned i = 0; i < world.n_hosts; i++)
+        world.hosts[i].n_placements = 0;
     send_sigterm(machine);
     await_end_of(machine, with_slow_link == NOBODY ? 40 * SECOND : PATIENCE);
-    if (is_calm && world.n_lost_means > n_lost_means)
+    if (is_calm && !has_stragglers && world.n_lost_means - world.n_late_means > n_needless_losses)
         broken("needless move: the SIGTERM of machine %u has cost a mean", machine->number);
+    if (is_calm && count_new_coordinators(machine) > 1)
+        broken("needless move: the SIGTERM of machine %u has split the workers", machine->number);
     come_back(machine);
 }
 

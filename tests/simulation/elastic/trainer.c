@@ -160,6 +160,7 @@ static void train(struct trainer *trainer, float *numbers, float *means)
         }
         world.begun[step] = virtual_now();
         trainer->state->steps++;
+        bool is_late = false;
         while (gf_loop_next_microbatch(trainer->loop, &index)) {
             for (uint64_t i = 0, n = world.elements; i < n; i++)
                 numbers[i] = (float)gradient_of(trainer->state->weights[i], index);
@@ -170,6 +171,7 @@ static void train(struct trainer *trainer, float *numbers, float *means)
             world.computed[step][trainer->process->machine]++;
             push_gradient(trainer, step, index, numbers);
             task_sleep(works_after_push ? duration : 0);
+            is_late = step + 1 < STEPS_MAX && world.begun[step + 1] != 0;
         }
         if (!gf_loop_mean(trainer->loop, (void *[]){means}))
             continue;
@@ -184,6 +186,7 @@ static void train(struct trainer *trainer, float *numbers, float *means)
         }
         trainer->has_taken_zeros = are_zeros(means);
         world.n_lost_means += trainer->has_taken_zeros;
+        world.n_late_means += trainer->has_taken_zeros && is_late;
         memset(means, 0xff, world.elements * sizeof *means); /* as clipping changes the mean */
         trainer->has_converged = world.stops_at_zeros && trainer->has_taken_zeros;
         const bool is_last = world.calls_finish && step + 1 == world.steps;

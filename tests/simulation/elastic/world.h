@@ -130,6 +130,7 @@ struct host {
     uint64_t held_step, held_hash; /* of its checkpoint; 0: there is none */
     struct backup disk;            /* `records` is in the rig while the server runs */
     struct timer tick, sweep;
+    unsigned n_placements; /* that it has opened as the coordinator */
 };
 
 void host_start(struct host *host);
@@ -269,6 +270,7 @@ struct world {
     unsigned n_deletions;  /* that the user has begun */
     unsigned n_placements; /* that servers have opened as the coordinator */
     unsigned n_lost_means; /* for which a worker has got zeros */
+    unsigned n_late_means; /* those of them whose worker was still computing when the step ended */
 };
 
 extern struct world world;
