@@ -167,11 +167,11 @@ static void train(struct trainer *trainer, float *numbers, float *means)
             const uint64_t duration = world.has_exact_times ? time : time + any_below(time / 4);
             const bool works_after_push = trainer->process->number % 3 == 2;
             task_sleep(works_after_push ? 0 : duration);
+            is_late = step + 1 < STEPS_MAX && world.begun[step + 1] != 0;
             trainer->microbatches += !gf_loop_is_replay(trainer->loop);
             world.computed[step][trainer->process->machine]++;
             push_gradient(trainer, step, index, numbers);
             task_sleep(works_after_push ? duration : 0);
-            is_late = step + 1 < STEPS_MAX && world.begun[step + 1] != 0;
         }
         if (!gf_loop_mean(trainer->loop, (void *[]){means}))
             continue;

@@ -270,7 +270,7 @@ struct world {
     unsigned n_deletions;  /* that the user has begun */
     unsigned n_placements; /* that servers have opened as the coordinator */
     unsigned n_lost_means; /* for which a worker has got zeros */
-    unsigned n_late_means; /* those of them whose worker was still computing when the step ended */
+    unsigned n_late_means; /* those of them whose worker has pushed after the end of the step */
 };
 
 extern struct world world;
