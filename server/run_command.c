@@ -133,8 +133,10 @@ void run_command_report_ready(void)
 static int stop_server(pid_t server)
 {
     int wait_status = 0;
+    /* A test may have paused the server. SIGCONT comes first, so that it cannot disturb the leak
+     * check at the exit of a build with sanitizers. */
+    kill(server, SIGCONT);
     kill(server, SIGTERM);
-    kill(server, SIGCONT); /* a test may have paused the server */
     waitpid(server, &wait_status, 0);
     return exit_status_of(wait_status);
 }

@@ -259,8 +259,10 @@ class Server:
     def _stop(self) -> None:
         try:
             if self._process is not None and self.returncode is None:
+                # The test may have paused the server. stop_server() in server/run_command.c gives
+                # the reason for this order.
+                self._process.send_signal(signal.SIGCONT)
                 self._process.terminate()
-                self._process.send_signal(signal.SIGCONT)  # the test may have paused the server
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     self._process.wait(_STOP_SECONDS)
         finally:
