@@ -228,6 +228,7 @@ struct link_io {
     struct iovec vector[LINK_IO_VECTORS];
     int n;
     uint64_t bytes;    /* total size of the vectors */
+    uint64_t begun_ms; /* when the write began */
     bool has_received; /* bytes have come, even if they are only a part of a section */
     ssize_t outcome;   /* transferred bytes, 0 at the end of the stream, or a negative errno */
 };

@@ -101,7 +101,7 @@ struct request {
     uint64_t body_bytes;
     struct iov_cursor sent;
     uint64_t sent_bytes;
-    uint64_t sent_ms;  /* when the last byte was sent */
+    uint64_t sent_ms;  /* when the write of the last byte began */
     unsigned sendings; /* how often the request was sent so that the server may have handled it */
     /* After a lost connection: bytes at the beginning of the body that the next attempt leaves out.
      * Push: the server may have them. Pull: they are in the caller's memory. */

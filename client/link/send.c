@@ -120,7 +120,8 @@ bool link_send_begin(struct link *link, struct link_io *io)
 }
 
 /* Takes the bytes of this request from n sent bytes. Returns how many belong to later requests. */
-static uint64_t send_count(struct link *link, struct request *request, uint64_t n)
+static uint64_t send_count(struct link *link, const struct link_io *io, struct request *request,
+                           uint64_t n)
 {
     uint64_t left = request->head_bytes + request->body_bytes - request->sent_bytes;
     uint64_t own = n < left ? n : left;
@@ -133,7 +134,8 @@ static uint64_t send_count(struct link *link, struct request *request, uint64_t 
     trace_request(request, "sent%s, %" PRIu64 " bytes", request->sendings > 0 ? " again" : "",
                   request->sent_bytes);
     request->state = REQUEST_AWAITING;
-    request->sent_ms = link->sent_ms;
+    /* The thread may have been preempted after the write, which would make a round trip seem short. */
+    request->sent_ms = io->begun_ms;
     request->sendings++;
     if (request == link->greeting)
         return n - own;
@@ -173,12 +175,12 @@ void link_send_end(struct link *link, const struct link_io *io)
         /* The timeout begins with the first byte, because the handle may have been idle. */
         if (link->greeting->sent_bytes == 0)
             link->timer_ms = link->sent_ms + link->greeting_ms;
-        n = send_count(link, link->greeting, n);
+        n = send_count(link, io, link->greeting, n);
     }
     list_each (entry, &link->queue) {
         if (n == 0)
             break;
-        n = send_count(link, list_entry(entry, struct request, entry), n);
+        n = send_count(link, io, list_entry(entry, struct request, entry), n);
     }
 }
 
@@ -186,6 +188,8 @@ void link_io_run(struct link_io *io)
 {
     const struct transport *transport = io->stream->transport;
     const uint64_t before = io->stream->received;
+    if (io->writes)
+        io->begun_ms = clock_now_ms();
     io->outcome = io->writes
                       ? transport->write(io->stream, io->vector, (size_t)io->n, NO_DESCRIPTOR)
                       : transport->read(io->stream, io->vector, (size_t)io->n);
