@@ -396,7 +396,7 @@ static bool all_keep_up(void)
     return with_slow_link == NOBODY;
 }
 
-/* The number of machines other than `leaving` that have opened a placement since the last reset. */
+/* The number of machines other than `leaving` that have opened a placement since the SIGTERM. */
 static unsigned count_new_coordinators(const struct machine *leaving)
 {
     unsigned n = 0;
