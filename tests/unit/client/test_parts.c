@@ -397,6 +397,38 @@ static void only_requests_that_can_be_sent_are_wanted(void **state)
     assert_false(link_send_wanted(&link));
 }
 
+static uint64_t write_began_ms;
+
+/* Returns only after the clock has advanced, like a write after which the thread is preempted. */
+static ssize_t write_slowly(struct stream *stream, struct iovec *buffers, size_t n, int fd)
+{
+    (void)stream;
+    (void)fd;
+    write_began_ms = clock_now_ms();
+    while (clock_now_ms() == write_began_ms)
+        continue;
+    return (ssize_t)iov_bytes(buffers, (int)n);
+}
+
+static void a_round_trip_begins_before_the_write(void **state)
+{
+    (void)state;
+    const struct transport slow = {.write = write_slowly};
+    struct link link = {.timer_ms = NEVER, .state = LINK_READY, .stream = stream_of(&slow, -1)};
+    char head[FRAME_PREFIX_BYTES] = {0};
+    struct iovec out = {head, sizeof head};
+    struct request request = {.out = &out, .n_out = 1, .head_bytes = sizeof head};
+    struct link_io io = {0};
+    requests_begin(&link, &request, 1);
+
+    assert_true(link_send_begin(&link, &io));
+    link_io_run(&io);
+    link_send_end(&link, &io);
+
+    assert_int_equal(request.state, REQUEST_AWAITING);
+    assert_in_range(request.sent_ms, request.begun_ms, write_began_ms);
+}
+
 static void codes_have_names_and_texts(void **state)
 {
     (void)state;
@@ -454,6 +486,7 @@ int main(void)
         cmocka_unit_test(a_link_is_busy_with_queued_and_sent_requests),
         cmocka_unit_test(a_link_is_due_at_the_earliest_of_its_times),
         cmocka_unit_test(only_requests_that_can_be_sent_are_wanted),
+        cmocka_unit_test(a_round_trip_begins_before_the_write),
         cmocka_unit_test(codes_have_names_and_texts),
         cmocka_unit_test(dtypes_have_sizes_and_names),
     };
