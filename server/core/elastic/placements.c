@@ -256,7 +256,7 @@ bool placement_is_settled(const struct core *core, const struct worker *asker)
            count_shard_servers(&choice, asker->chunks) <= placement->n_servers;
 }
 
-/* A new placement begins empty. That costs nothing only when all workers are at the open step,
+/* A new placement begins empty. That is cheap only when all workers are at the open step,
  * because then none needs an old mean. Sets *choice if it returns true. */
 static bool should_change_servers(const struct core *core, const struct worker *asker,
                                   uint32_t chunks, struct server_choice *choice)

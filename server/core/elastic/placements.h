@@ -9,8 +9,9 @@
  * lost.
  *
  * A job also changes its servers without a fault, if core/elastic/server_choice.h chooses different
- * ones. That happens between two steps, so it loses nothing. If the coordinator itself is left out,
- * it sends each worker to one *successor* before the next step. */
+ * ones. That happens when the last worker reaches a step, so it loses only what the earlier workers
+ * have begun of that step. If the coordinator itself is left out, it sends each worker to one
+ * *successor* before the next step. */
 #pragma once
 
 #include "core/elastic/elastic_job.h"
