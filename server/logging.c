@@ -25,7 +25,7 @@ void logging_start(const struct server *s)
         log_info(s->log, LOG_GROUP_NET, "listening", LOG_TEXT("address", s->listen[i].text));
     if (s->unix_path[0])
         log_info(s->log, LOG_GROUP_NET, "listening", LOG_TEXT("unix", s->unix_path));
-    if (s->admin)
+    if (s->options->has_admin)
         log_info(s->log, LOG_GROUP_ADMIN, "listening", LOG_TEXT("address", s->admin_address.text));
     log_info(s->log, LOG_GROUP_SERVER, "started", LOG_TEXT("version", GRADFOLD_VERSION),
              LOG_TEXT("kernels", s->kernels), LOG_UINT("threads", s->options->threads),

@@ -5,7 +5,7 @@
  *      and threads.
  *   3. Run the server until SIGTERM or SIGINT. SIGHUP reads certificates again, and continues a
  *      rotated log in a new file. Remove the port file. With --private, the server runs until its
- *      ranks have ended instead: see private.h. With --run, steps 2 and 3 happen in a child process:
+ *      ranks have ended instead: see private.h. With --run, steps 2 and 3 happen in another process:
  *      see run_command.h.
  *
  * What can go wrong:
@@ -404,7 +404,7 @@ static int prepare_and_run(struct server_options *options)
                                            : EXIT_FAILURE;
 }
 
-/* The server and its supervisor both delete the folder, because either of them can be killed. */
+/* The server and its keeper both delete the folder, because either of them can be killed. */
 static int run_in_folder(struct server_options *options)
 {
     char folder[] = FOLDER_TEMPLATE;

@@ -14,18 +14,9 @@
 
 #include "access/authenticator.h"
 #include "base/folders.h"
-#include "proto/transport.h"
 #include "root.h"
 #include "tls/credentials.h"
 #include "tls/identity.h"
-
-static bool are_needed(const struct server_options *o)
-{
-    bool reachable = o->has_admin && !address_is_loopback(&o->admin.any);
-    for (unsigned i = 0; i < o->n_listen; i++)
-        reachable = reachable || !address_is_loopback(&o->listen[i].any);
-    return reachable || o->local_needs_token || o->tls_cert[0];
-}
 
 /* Whoever can change the folder chooses the tokens and the key. */
 static enum code hold_folder(struct server *s, struct error *error)
@@ -64,7 +55,7 @@ static enum code make_identity(struct server *s, struct error *error)
     enum code code = identity_open(s->identity, &made, error);
     if (code == CODE_OK && made)
         log_info(s->log, LOG_GROUP_SERVER,
-                 "made an identity; workers on other machines need a "
+                 "made an identity; workers need a "
                  "token: gradfoldctl token new --job NAME",
                  LOG_TEXT("dir", s->identity));
     return code == CODE_OK && !exists ? hold_folder(s, error) : code;
@@ -134,7 +125,7 @@ enum code secrets_open(struct server *s, struct error *error)
 {
     const struct server_options *o = s->options;
     char own[IDENTITY_PATH_MAX + 16];
-    if (o->insecure || !are_needed(o))
+    if (!options_need_credentials(o))
         return CODE_OK;
     if (snprintf(s->identity, sizeof s->identity, "%s", o->identity) == 0 &&
         !identity_default(s->identity))
@@ -161,7 +152,6 @@ enum code secrets_open(struct server *s, struct error *error)
     s->handshakes.local_needs_token = o->local_needs_token;
     s->handshakes.answered_places = (unsigned)o->answered_places;
     s->handshakes.refresh = server_refresh;
-    s->handshakes.server = s;
     if (s->handshakes.authenticator)
         return CODE_OK;
     name_folder(s, error);
@@ -172,7 +162,7 @@ enum code secrets_open(struct server *s, struct error *error)
 void secrets_reserve_ports(struct server *s)
 {
     const unsigned n = s->options->n_listen;
-    for (unsigned i = 0; i < n + (s->admin != NULL) && s->handshakes.local_needs_token; i++) {
+    for (unsigned i = 0; i < n + s->options->has_admin && s->handshakes.local_needs_token; i++) {
         const struct ip_address *own = i < n ? &s->listen[i] : &s->admin_address;
         const int fd = ip_address_reserve_twin(own, address_is_loopback(&own->any));
         if (fd >= 0) /* else there is no IPv6, or the port is in use, perhaps by this server */

@@ -88,8 +88,8 @@ static bool make_core(struct server *s)
         core.records = true;
     }
     s->core = core_new(&core);
-    s->history = o->has_admin ? history_new() : NULL;
-    return s->core && (s->history || !o->has_admin);
+    s->history = o->serves_http ? history_new() : NULL;
+    return s->core && (s->history || !o->serves_http);
 }
 
 /* As handshakes.pass_http. The admin server runs only on the first loop. */
@@ -173,7 +173,8 @@ struct server *server_new(uv_loop_t *loop, const struct server_options *options,
         return NULL;
     }
     make_handles(s);
-    if (options->admin_on_listen)
+    s->handshakes.server = s;
+    if (options->serves_http)
         s->handshakes.pass_http = server_pass_http;
     return s;
 }
@@ -267,13 +268,15 @@ static enum code start_admin(struct server *s, struct error *error)
         .version = GRADFOLD_VERSION,
         .kernels = s->kernels,
     };
-    if (!s->options->has_admin)
+    if (!s->options->serves_http)
         return CODE_OK;
     s->admin_address = s->options->admin;
-    s->admin = admin_new(s->loops[0].uv, &s->admin_address, &config, error);
+    struct ip_address *extra = s->options->has_admin ? &s->admin_address : NULL;
+    s->admin = admin_new(s->loops[0].uv, extra, &config, error);
     if (s->admin)
         return CODE_OK;
-    error_prefix(error, "cannot serve HTTP on %s, see --admin: ", s->options->admin.text);
+    if (extra)
+        error_prefix(error, "cannot serve HTTP on %s, see --admin: ", extra->text);
     return error->code;
 }
 
@@ -299,7 +302,7 @@ static enum code write_port_file(const struct server *s, const char *path, struc
         return error_system(error, "write port file '%s'", path);
     for (unsigned i = 0; i < s->options->n_listen; i++)
         fprintf(file, "listen %s\n", s->listen[i].text);
-    if (s->admin)
+    if (s->options->has_admin)
         fprintf(file, "admin %s\n", s->admin_address.text);
     if (s->unix_path[0])
         fprintf(file, "unix %s\n", s->unix_path);

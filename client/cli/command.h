@@ -33,6 +33,11 @@ COMMANDS(X)
  * `gradfold worker` runs for the job. Prints its error. On STATUS_DONE the caller closes *client. */
 enum exit_status command_connect(const struct command_line *line, gf_client **client);
 
+/* Is the command about the servers of `gradfold worker` on this machine? It is if it has no address,
+ * and no other server has the default port. */
+bool command_means_own_servers(const struct command_line *line,
+                               const struct running_servers *running);
+
 /* Rows that several commands have. */
 #define OPTION_SERVER                                                                \
     {                                                                                \
@@ -64,7 +69,7 @@ enum exit_status command_connect(const struct command_line *line, gf_client **cl
     }
 
 /* Reads the root token of a server that `gradfold worker` runs. server NULL: that of the other
- * servers of this user. Returns false if there is none, or if the environment names a token. Use it
+ * servers of this user, or else of the service. Returns false if there is none, or if the environment names a token. Use it
  * after a server has refused a request. The token pins a key, so it is never sent to any other
  * server. */
 bool own_token_read(const struct running_server *server, char text[static TOKEN_TEXT_MAX]);

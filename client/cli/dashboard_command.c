@@ -45,7 +45,7 @@ const struct command_option dashboard_options[] = {
      .max = 65535,
      .default_number = 7435,
      .help = "port on 127.0.0.1 for the browser; 0 chooses a free port"},
-    OPTION_ADMIN,
+    OPTION_SERVER,
     {.name = "timeout",
      .letter = 't',
      .value = "TIME",

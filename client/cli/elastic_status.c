@@ -94,6 +94,7 @@ static void print_problems(FILE *out, const json_t *job)
     const json_t *refusal = json_object_get(job, "refusal");
     const long long unsaved = member_integer(job, "unsaved_steps");
     const long long skipped = member_integer(job, "skipped_microbatches");
+    const long long lagging = member_integer(job, "lagging_workers");
     print_outlook(out, job);
     if (json_object_get(job, "reason") != NULL)
         fprintf(out, "%s: %s\n", name, member_text(job, "reason"));
@@ -109,6 +110,12 @@ static void print_problems(FILE *out, const json_t *job)
             fprintf(out, "; the checkpoint is %s old", member_ms(job, "checkpoint_age_ms").text);
         fputc('\n', out);
     }
+    if (lagging > 0)
+        fprintf(out,
+                "%s: %lld %s up to %s steps behind. If the faster machines fail, these steps may "
+                "be computed again\n",
+                name, lagging, lagging == 1 ? "worker lags" : "workers lag",
+                member_count(job, "lag_steps").text);
     if (json_object_get(job, "folder_step") != NULL)
         fprintf(out, "%s: the newest file in the checkpoint folder has step %s, and is %s old\n",
                 name, member_count(job, "folder_step").text, member_ms(job, "folder_age_ms").text);

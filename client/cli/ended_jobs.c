@@ -86,9 +86,8 @@ static void find_server_program(char path[static PATH_ROOM])
  * tells an export that its checkpoint may be stale. */
 static _Noreturn void become_server(const struct job_directory *directory)
 {
-    static const char *const other_ways_in[] = {"GRADFOLDD_INSECURE", "GRADFOLDD_ADMIN_KEY",
-                                                "GRADFOLDD_TLS_CERT", "GRADFOLDD_TLS_KEY",
-                                                "GRADFOLDD_TLS_CLIENT_CA"};
+    static const char *const other_ways_in[] = {"GRADFOLDD_INSECURE", "GRADFOLDD_TLS_CERT",
+                                                "GRADFOLDD_TLS_KEY", "GRADFOLDD_TLS_CLIENT_CA"};
     char program[PATH_ROOM];
     const bool is_member = has_file(directory->path, MEMBERS_FILE);
     find_server_program(program);
@@ -100,7 +99,7 @@ static _Noreturn void become_server(const struct job_directory *directory)
     const int log = open(LOG_FILE, O_WRONLY | O_CREAT | O_TRUNC, 0600);
     dup2(log, STDOUT_FILENO);
     dup2(log, STDERR_FILENO);
-    execlp(program, program, "--listen=127.0.0.1:0", "--admin=127.0.0.1:0", "--unix=off",
+    execlp(program, program, "--listen=127.0.0.1:0", "--admin=off", "--unix=off",
            "--identity=identity", "--state-dir=state", "--port-file=" PORT_FILE, "--local=token",
            "--log-level=warn", is_member ? "--member" : NULL, NULL);
     perror("cannot run gradfoldd");

@@ -1,4 +1,4 @@
-/* Requests to the HTTP address of gradfoldd (--admin). */
+/* HTTP requests to gradfoldd, at the same address that its workers use. */
 #pragma once
 
 #include <curl/curl.h>
@@ -7,27 +7,16 @@
 #include "base/servers.h"
 #include "command.h"
 
-#define OPTION_ADMIN                                                                        \
-    {                                                                                       \
-        .name = "admin", .letter = 'a', .value = "ADDRESS", .kind = OPTION_TEXT,            \
-        .variable = "GRADFOLD_ADMIN",                                                       \
-        .help = "HTTP address of the server, as given to gradfoldd --admin: HOST:PORT,\n"   \
-                "[IPV6]:PORT or http://HOST:PORT/PATH. It can be a list, as for --server\n" \
-                "[default: port 7434 on the hosts in GRADFOLD_SERVER. Without that\n"       \
-                "variable, port 7434 on 127.0.0.1 with the key in GRADFOLDD_ADMIN_KEY,\n"   \
-                "or else the servers that 'gradfold worker' runs on this machine]"          \
-    }
-
 struct http_client {
     CURL *curl;
-    const char *address; /* the server's address as the user wrote it; borrowed */
-    const char *key;     /* the admin key that begins each path, and is never shown; NULL: none */
+    const char *address;        /* the server's address as the user wrote it; borrowed */
+    struct address parts;       /* the host and the port, or the path of the Unix socket */
     char token[TOKEN_TEXT_MAX]; /* "": none */
     bool has_pin;               /* the token names the key of its servers */
     bool is_member;             /* a list of members has named the server, not the user */
     bool is_gone;   /* the member is no longer present or reached, so its server is not asked */
-    bool is_secure; /* uses https, unless the address says http:// */
-    struct trust *trust; /* checks the server; NULL without a token and without https:// */
+    bool is_secure; /* uses https */
+    struct trust *trust; /* checks the server; NULL without https */
     /* The last failure. */
     char error[768]; /* "": the last request has succeeded */
     enum exit_status status;
@@ -35,7 +24,7 @@ struct http_client {
     bool explained; /* the error says what to do */
 };
 
-/* All servers of --admin, and then those of their members. A server keeps its index. */
+/* All servers of --server, and then those of their members. A server keeps its index. */
 struct http_clients {
     size_t n;
     struct http_client one[SERVERS_MAX];
@@ -47,7 +36,7 @@ struct http_clients {
  * that job's `gradfold worker` has ended. Without an operand: for each such job, if none is running. */
 enum exit_status http_clients_include_ended_jobs(const struct command_line *line);
 
-/* Reads --admin and --timeout. Without any address, and without a server on the default port, uses
+/* Reads --server and --timeout. Without any address, and without a server on the default port, uses
  * the servers that `gradfold worker` runs on this machine. Call http_clients_close() after every status. */
 enum exit_status http_clients_open(struct http_clients *all, const struct command_line *line);
 void http_clients_close(struct http_clients *all);

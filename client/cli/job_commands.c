@@ -58,18 +58,26 @@ static bool has_default_server(const struct command_line *line)
     return command_line_text(line, "server") == option->default_text;
 }
 
+bool command_means_own_servers(const struct command_line *line,
+                               const struct running_servers *running)
+{
+    const char *address = command_line_text(line, "server");
+    if (!has_default_server(line))
+        return false;
+    /* A server on the default port comes first, unless `gradfold worker` runs it. */
+    if (running_server_at(running, address) != NULL)
+        return true;
+    return !port_is_open(address);
+}
+
 /* Returns false if the command is not about a job of `gradfold worker` on this machine. */
 static bool find_job_directory(const struct command_line *line, const char *job,
                                struct job_directory *directory)
 {
     struct running_servers running;
     struct job_directories directories;
-    const char *address = command_line_text(line, "server");
-    if (!has_default_server(line))
-        return false;
     running_servers_find(&running);
-    /* A server on the default port comes first, unless it is that of a different job. */
-    if (running_server_at(&running, address) == NULL && port_is_open(address))
+    if (!command_means_own_servers(line, &running))
         return false;
     const struct running_server *server = running_server_of_job(&running, job);
     job_directories_find(&directories, job);

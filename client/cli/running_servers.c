@@ -26,7 +26,7 @@ static bool begins_with(const char *text, const char *start)
 bool address_is_local(const char *address)
 {
     return begins_with(address, "127.") || begins_with(address, "localhost") ||
-           begins_with(address, "[::1]");
+           begins_with(address, "[::1]") || begins_with(address, "unix:");
 }
 
 bool port_is_open(const char *address)
@@ -53,14 +53,12 @@ bool running_server_read_ports(struct running_server *server, const char *name)
     if (file == NULL)
         return false;
     server->n_listen = 0;
-    server->admin[0] = '\0';
     while (fgets(line, sizeof line, file) != NULL) {
-        sscanf(line, "admin %63s", server->admin);
         if (server->n_listen < RUNNING_ADDRESSES_MAX)
             server->n_listen += sscanf(line, "listen %63s", server->listen[server->n_listen]) == 1;
     }
     fclose(file);
-    return server->admin[0] != '\0' && server->n_listen > 0;
+    return server->n_listen > 0;
 }
 
 /* -- Links -- */
@@ -83,7 +81,7 @@ void home_checkpoint_folder(char path[static PATH_MAX])
 
 struct job_link {
     struct job_directory directory;
-    unsigned long admin_port;
+    unsigned long port;
     struct timespec made;
 };
 
@@ -102,7 +100,7 @@ static bool read_link(struct job_link *link, const char *folder, const char *nam
     if (port == NULL)
         return false;
     snprintf(directory->job, sizeof directory->job, "%.*s", (int)(port - job), job);
-    link->admin_port = strtoul(port + 1, NULL, 10);
+    link->port = strtoul(port + 1, NULL, 10);
     if (snprintf(directory->link, PATH_MAX, "%s/%s", folder, name) >= PATH_MAX)
         return false;
     if (lstat(directory->link, &status) != 0 || realpath(directory->link, directory->path) == NULL)
@@ -198,9 +196,9 @@ static bool read_server(struct running_server *server, const struct job_link *li
     server->directory = link->directory;
     if (!running_server_read_ports(server, "server.ports"))
         return false;
-    if (link->admin_port != port_of(server->admin))
+    if (link->port != port_of(server->listen[0]))
         return false; /* a later server has written the file */
-    return port_is_open(server->admin);
+    return port_is_open(server->listen[0]);
 }
 
 void running_servers_find(struct running_servers *all)
@@ -232,8 +230,6 @@ const struct running_server *running_server_at(const struct running_servers *all
                                                const char *address)
 {
     for (const struct running_server *server = all->one; server < all->one + all->n; server++) {
-        if (is_at(server->admin, address))
-            return server;
         for (size_t i = 0; i < server->n_listen; i++)
             if (is_at(server->listen[i], address))
                 return server;

@@ -1,6 +1,6 @@
 /* The jobs of `gradfold worker` for this user on this machine, and their servers.
  *
- * Each job has a link $XDG_STATE_HOME/gradfold/running/HOSTNAME@JOB@ADMINPORT to its directory, which
+ * Each job has a link $XDG_STATE_HOME/gradfold/running/HOSTNAME@JOB@PORT to its directory, which
  * job_directory.py describes. Machines can share a home directory, and a link remains after the
  * server has stopped. So only links of this host count, and a server runs only if its port is open. */
 #pragma once
@@ -36,7 +36,6 @@ void home_checkpoint_folder(char path[static PATH_MAX]);
 
 struct running_server {
     struct job_directory directory;
-    char admin[RUNNING_ADDRESS_ROOM];
     char listen[RUNNING_ADDRESSES_MAX][RUNNING_ADDRESS_ROOM]; /* the first one is on 127.0.0.1 */
     size_t n_listen;
 };
@@ -51,16 +50,16 @@ void running_servers_find(struct running_servers *all);
 /* Adds a server that has no link to the results of running_servers_find(). */
 void running_servers_add(const struct running_server *server);
 
-/* Returns false if the file in the server's directory lacks an address for HTTP or for workers. */
+/* Returns false if the file in the server's directory is missing, or has no address. */
 bool running_server_read_ports(struct running_server *server, const char *name);
 
-/* Both return NULL if there is no such server. address: for workers or for HTTP. */
+/* Both return NULL if there is no such server. */
 const struct running_server *running_server_at(const struct running_servers *all,
                                                const char *address);
 const struct running_server *running_server_of_job(const struct running_servers *all,
                                                    const char *job);
 
-/* Is HOST:PORT on this machine, by its text? */
+/* Is the address on this machine, by its text? */
 bool address_is_local(const char *address);
 
 /* Does any program listen on 127.0.0.1, at the port of this address? */

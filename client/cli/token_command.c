@@ -177,6 +177,14 @@ static enum exit_status read_token(const struct command_line *line,
     return status == STATUS_DONE ? read_file(path_in(folder, ROOT_TOKEN_FILE), text) : status;
 }
 
+/* The same order as in find_folder(), but without waiting for a server that starts. */
+static void find_own_folder(char folder[static IDENTITY_PATH_MAX])
+{
+    if (identity_default(folder) && access(path_in(folder, ROOT_TOKEN_FILE), F_OK) == 0)
+        return;
+    snprintf(folder, IDENTITY_PATH_MAX, SERVICE_FOLDER);
+}
+
 bool own_token_read(const struct running_server *server, char text[static TOKEN_TEXT_MAX])
 {
     const char *given = getenv("GRADFOLDD_IDENTITY");
@@ -188,8 +196,8 @@ bool own_token_read(const struct running_server *server, char text[static TOKEN_
         snprintf(folder, sizeof folder, "%.1000s/identity", server->directory.server_path);
     else if (given != NULL && given[0] != '\0')
         snprintf(folder, sizeof folder, "%s", given);
-    else if (!identity_default(folder))
-        return false;
+    else
+        find_own_folder(folder);
     if (token_read(path_in(folder, ROOT_TOKEN_FILE), text, NULL) != CODE_OK)
         return false;
     return token_parse(text, &token, NULL) == CODE_OK && token.has_pin;

@@ -225,7 +225,7 @@ const struct command_option status_options[] = {
      .letter = 'p',
      .kind = OPTION_SWITCH,
      .help = "also show the internal parts of each job, such as its checkpoints"},
-    OPTION_ADMIN,
+    OPTION_SERVER,
     OPTION_TIMEOUT_OF(WATCH_TIMEOUT_MS),
     OPTION_JSON,
     OPTION_HELP,
@@ -356,7 +356,7 @@ const struct command_option top_options[] = {
      .max = 1000000000,
      .help = "exit after N updates\n"
              "[default: 1 in a pipe or with --json, no limit on a terminal]"},
-    OPTION_ADMIN,
+    OPTION_SERVER,
     OPTION_TIMEOUT_OF(WATCH_TIMEOUT_MS),
     OPTION_JSON,
     OPTION_HELP,

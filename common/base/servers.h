@@ -1,4 +1,4 @@
-/* A list of servers as a user writes it, and which of them has a job. */
+/* Addresses and lists of servers as a user writes them, and which server has a job. */
 #pragma once
 
 #include <stddef.h>
@@ -10,6 +10,17 @@ enum {
     SERVERS_MAX = 64,
     SERVER_TEXT_MAX = 300
 };
+
+struct address {
+    char host[256];
+    char port[6];
+    char ip[64];    /* the one address of `host` to connect to; "": any of them */
+    char path[108]; /* the path of a Unix socket; "": host and port are used */
+};
+
+/* Reads "host:port", "1.2.3.4:port", "[::1]:port" or "unix:/path". The default port is 7433.
+ * Returns what is wrong, or NULL. */
+MUST_USE const char *address_read(const char *text, struct address *address);
 
 struct servers {
     size_t n;

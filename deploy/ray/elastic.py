@@ -53,7 +53,7 @@ def running_server() -> Iterator[dict[str, str]]:
     print(f"the server keeps its state in {directory}/state", flush=True)
     ports, identity = Path(directory, "ports"), f"--identity={directory}/identity"
     command = ["setpriv", "--pdeathsig=TERM", "gradfoldd", identity, "--log-level=warn"]
-    command += ["--listen=0.0.0.0:0", "--admin=127.0.0.1:0", f"--port-file={ports}"]
+    command += ["--listen=0.0.0.0:0", "--admin=off", f"--port-file={ports}"]
     command += [f"--state-dir={directory}/state"]
     # A signal to this script's group must not reach the server: workers need it to leave.
     with subprocess.Popen(command, start_new_session=True) as server:
@@ -64,8 +64,10 @@ def running_server() -> Iterator[dict[str, str]]:
                 time.sleep(0.1)
             addresses = dict(line.split(" ", 1) for line in ports.read_text().splitlines())
             port = addresses["listen"].rpartition(":")[2]
+            # The server asks every TCP client for a token. gradfoldctl reads it from the identity.
             print(
-                f"to see the progress: gradfoldctl status --admin {addresses['admin']}",
+                f"to see the progress: GRADFOLDD_IDENTITY={directory}/identity "
+                f"gradfoldctl status --server 127.0.0.1:{port}",
                 flush=True,
             )
             new_token = ["gradfoldctl", "token", "new", identity, "--quiet", "--job=*"]

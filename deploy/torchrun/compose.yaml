@@ -27,8 +27,7 @@ services:
       - secrets:/var/lib/gradfold
     networks: [workers, monitoring]
     ports:
-      - 127.0.0.1:7433:7433
-      - 127.0.0.1:7434:7434 # for `gradfoldctl status` and `gradfoldctl dashboard`, with a token
+      - 127.0.0.1:7433:7433 # for `gradfoldctl status` and `gradfoldctl dashboard`, with a token
     restart: unless-stopped
     read_only: true
     cap_drop: [ALL]

@@ -1,9 +1,10 @@
 /* The lifecycle of the admin server.
  *
- * 1. admin_new() listens on the address. http.c answers requests on the libuv loop.
+ * 1. admin_new() listens on the extra address, and admin_take_client() takes the clients of the
+ *    addresses for workers. http.c answers requests on the libuv loop.
  * 2. At most limits.connections clients are connected. A further client replaces the one that has
  *    waited longest for a complete request. So clients that send nothing cannot hide /healthz.
- *    With TLS, the address with most connections loses one: see tunnels_add().
+ *    Among tunnels, the address with most connections loses one: see tunnels_add().
  * 3. admin_stop() closes the listening socket. Answers in progress get limits.stop_ms to finish.
  * 4. All libuv handles are closed. The last callback frees the admin server and calls closed().
  *
@@ -29,18 +30,26 @@ static void admin_on_retry(uv_timer_t *timer);
 
 static void admin_make_room(struct admin *admin)
 {
-    /* With TLS, libmicrohttpd also counts replaced clients until its next run. */
-    const unsigned factor = admin->config.credentials ? 2 : 1;
+    /* libmicrohttpd also counts the clients of replaced tunnels until its next run. */
+    const unsigned factor = list_empty(&admin->tunnels) ? 1 : 2;
     if (admin->n_connections >= factor * admin->config.limits.connections)
         http_drop_oldest(admin);
 }
 
+/* A plain client gets a tunnel, too, because tunnels limit the clients of each address. */
 void admin_take_client(struct admin *admin, struct stream stream)
 {
-    struct ip_address peer = {.length = sizeof peer.v6};
-    if (getpeername(stream.fd, &peer.any, &peer.length) != 0) {
+    struct http_peer peer = {.address.length = sizeof peer.address.v6};
+    if (getpeername(stream.fd, &peer.address.any, &peer.address.length) != 0) {
         stream.transport->close(&stream);
         return;
+    }
+    if (peer.address.any.sa_family == AF_UNIX) {
+        /* A client can bind its socket to any name, so the name must not count as an address. */
+        peer.address = (struct ip_address){.any.sa_family = AF_UNIX, .length = sizeof(sa_family_t)};
+        peer.entrance = ENTRANCE_UNIX_SOCKET;
+    } else {
+        peer.entrance = stream.tls ? ENTRANCE_WORKERS_TLS : ENTRANCE_WORKERS_PLAIN;
     }
     admin_make_room(admin);
     tunnels_add(admin, stream, &peer);
@@ -54,8 +63,10 @@ static void admin_on_connection(uv_poll_t *poll, int status, int events)
     (void)status;
     (void)events;
     for (int i = 0; i < ACCEPTS_PER_TURN; i++) {
-        struct ip_address peer = {.length = sizeof peer.v6};
-        int fd = accept4(admin->fd, &peer.any, &peer.length, SOCK_NONBLOCK | SOCK_CLOEXEC);
+        struct http_peer peer = {.address.length = sizeof peer.address.v6,
+                                 .entrance = ENTRANCE_EXTRA_ADDRESS};
+        int fd = accept4(admin->fd, &peer.address.any, &peer.address.length,
+                         SOCK_NONBLOCK | SOCK_CLOEXEC);
         if (fd < 0 && (errno == EMFILE || errno == ENFILE || errno == ENOBUFS || errno == ENOMEM)) {
             uv_poll_stop(&admin->listener);
             uv_timer_start(&admin->timer, admin_on_retry, RETRY_MS, 0);
@@ -101,23 +112,27 @@ static int admin_start(struct admin *admin, uv_loop_t *loop)
         free(admin);
         return status;
     }
-    status = uv_poll_init(loop, &admin->listener, admin->fd);
+    if (admin->fd >= 0)
+        status = uv_poll_init(loop, &admin->listener, admin->fd);
     if (status < 0) {
         http_close(admin);
         return status;
     }
     uv_timer_init(loop, &admin->timer);
     admin->listener.data = admin->timer.data = admin;
-    admin->open += 2;
-    uv_poll_start(&admin->listener, UV_READABLE, admin_on_connection);
+    admin->open++;
+    if (admin->fd >= 0) {
+        admin->open++;
+        uv_poll_start(&admin->listener, UV_READABLE, admin_on_connection);
+    }
     return 0;
 }
 
 struct admin *admin_new(uv_loop_t *loop, struct ip_address *address,
                         const struct admin_config *config, struct error *error)
 {
-    int fd = ip_address_bind(address, BACKLOG);
-    if (fd < 0) {
+    const int fd = address != NULL ? ip_address_bind(address, BACKLOG) : -1;
+    if (address != NULL && fd < 0) {
         error_system(error, "listen");
         return NULL;
     }
@@ -131,7 +146,8 @@ struct admin *admin_new(uv_loop_t *loop, struct ip_address *address,
     if (status == 0)
         return admin;
     error_set(error, CODE_UNAVAILABLE, "cannot start the HTTP server: %s", uv_strerror(status));
-    close(fd);
+    if (fd >= 0)
+        close(fd);
     return NULL;
 }
 
@@ -156,7 +172,9 @@ void admin_stop(struct admin *admin, void (*closed)(void *context), void *contex
     admin->closed_context = context;
     admin->state = ADMIN_STOPPING;
     admin->stop_by_ms = uv_now(admin->timer.loop) + admin->config.limits.stop_ms;
-    uv_close((uv_handle_t *)&admin->listener, http_on_closed);
-    close(admin->fd);
+    if (admin->fd >= 0) {
+        uv_close((uv_handle_t *)&admin->listener, http_on_closed);
+        close(admin->fd);
+    }
     uv_timer_start(&admin->timer, admin_on_stop_check, 0, STOP_CHECK_MS);
 }

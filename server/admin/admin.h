@@ -7,7 +7,8 @@
  *   /v1/jobs/NAME   one job as JSON: spec, rounds, final and missing workers; ?nodes=0 omits nodes
  *   /v1/jobs/NAME/rounds   its history
  *
- * With credentials, clients on other machines must use TLS (tunnel.c).
+ * Clients come from the addresses for workers, or from the extra address of --admin. route.c has the
+ * rules for each.
  *
  * The admin server runs on a libuv loop. It locks the core for a short part of an answer at a time,
  * so that a slow client delays nobody else. */
@@ -60,11 +61,11 @@ struct admin_config {
     void (*fill)(void *context, struct admin_numbers *numbers); /* sets all numbers */
     void *context;
     struct log *log; /* may be NULL */
-    /* For https. Clients on other machines must use it, and need a token. NULL: they need not. */
+    /* For https. NULL: the server has neither TLS nor tokens. */
     struct credentials *credentials;
     struct authenticator *authenticator; /* checks tokens; NULL without credentials */
-    bool local_needs_token;              /* clients on this machine need a token, too */
-    const char *key; /* the secret start of all paths, without slashes; NULL: none */
+    bool local_needs_token;              /* --local token */
+    const char *key; /* the secret start of paths on the extra address; NULL: none */
     const char *version;
     const char *kernels;
     struct admin_limits limits;
@@ -80,13 +81,14 @@ enum admin_state {
 struct admin;
 
 /* Listens and answers requests from the next turn of the loop on, in the state ADMIN_STARTING.
- * Replaces port 0 of the address by the chosen port. Returns NULL on failure.
- * The loop must run once more then, to close handles. */
+ * Replaces port 0 of the address by the chosen port. With the address NULL, all clients come from
+ * admin_take_client(). Returns NULL on failure. The loop must run once more then, to close
+ * handles. */
 MUST_USE struct admin *admin_new(uv_loop_t *loop, struct ip_address *address,
                                  const struct admin_config *config, struct error *error);
 
-/* Takes a client from a different port, whose TLS handshake is complete. The rules and limits of the
- * admin server's own port apply. Do not call this function after admin_stop(). */
+/* Takes a client from an address for workers. If the client uses TLS, its handshake is complete.
+ * Do not call this function after admin_stop(). */
 void admin_take_client(struct admin *admin, struct stream stream);
 
 /* Sets the answer of /readyz. */

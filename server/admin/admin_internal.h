@@ -11,6 +11,20 @@
 #include "core/rounds/round.h"
 #include "unauthenticated/unauthenticated.h"
 
+/* How an HTTP client has connected. That decides what it must show: see route.c. The value 0 has the
+ * strictest rules. */
+enum entrance {
+    ENTRANCE_WORKERS_PLAIN, /* an address of --listen, without TLS */
+    ENTRANCE_WORKERS_TLS,
+    ENTRANCE_UNIX_SOCKET,
+    ENTRANCE_EXTRA_ADDRESS /* the address of --admin */
+};
+
+struct http_peer {
+    struct ip_address address;
+    enum entrance entrance;
+};
+
 struct admin {
     struct admin_config config;
     enum admin_state state;
@@ -20,7 +34,7 @@ struct admin {
     void (*closed)(void *context);
     void *closed_context;
 
-    int fd; /* the listening socket */
+    int fd; /* the listening socket of the extra address; -1: none */
     uv_poll_t listener;
     uv_timer_t timer;    /* ends a pause of accepting, or continues a stop */
     uint64_t stop_by_ms; /* time after which a stop no longer waits for answers */
@@ -31,8 +45,9 @@ struct admin {
     uv_timer_t wakeup;       /* the next deadline, of libmicrohttpd or of a connection */
     struct list connections; /* struct http_connection.link, by deadline */
     unsigned n_connections;
-    unsigned answering; /* requests in progress */
-    uint64_t requests;  /* all requests since the start */
+    enum entrance new_entrance; /* of the connection that http_add() is adding */
+    unsigned answering;         /* requests in progress */
+    uint64_t requests;          /* all requests since the start */
 
     uint64_t descriptors; /* open descriptors of the process, for /metrics */
     uint64_t counted_ms;  /* when the descriptors were counted */
@@ -62,8 +77,8 @@ static inline uint64_t age_at(uint64_t now_ms, uint64_t since_ms)
 
 /* -- tunnel.c -- */
 
-/* Takes a new connection that may use TLS, or one whose TLS handshake is complete. */
-void tunnels_add(struct admin *admin, struct stream stream, const struct ip_address *peer);
+/* Takes a new connection of the extra address, which may use TLS, or one of an address for workers. */
+void tunnels_add(struct admin *admin, struct stream stream, const struct http_peer *peer);
 void tunnels_close(struct admin *admin);
 
 /* -- http.c -- */
@@ -72,7 +87,7 @@ void tunnels_close(struct admin *admin);
 MUST_USE int http_start(struct admin *admin, uv_loop_t *loop);
 
 /* Serves a connection from the next http_run() on, and closes its descriptor at the end. */
-void http_add(struct admin *admin, int fd, const struct ip_address *peer);
+void http_add(struct admin *admin, int fd, const struct http_peer *peer);
 void http_run(struct admin *admin);
 
 /* Closes the connection that has waited longest for a complete request. */
@@ -89,7 +104,7 @@ void http_on_closed(uv_handle_t *handle);
 /* Queues the answer. Returns MHD_NO, which closes the connection, if memory is exhausted.
  * url: the path as the client sent it, without the query. */
 enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connection,
-                              const char *method, const char *url);
+                              enum entrance entrance, const char *method, const char *url);
 
 /* Only GET and HEAD are allowed. */
 bool route_allows(const char *method);

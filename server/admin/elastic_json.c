@@ -175,6 +175,27 @@ static void write_events(struct text *out, const struct elastic_statistics *stat
     }
 }
 
+/* A worker that is one step behind is only pulling the last mean. */
+static void write_lag(struct text *out, const struct elastic_job *elastic)
+{
+    const uint64_t done = elastic_job_steps_done(elastic);
+    uint64_t n_lagging = 0, steps_max = 0;
+    if (elastic_job_is_finished(elastic))
+        return;
+    for (size_t i = 0; i < elastic->n_workers; i++) {
+        const struct worker *worker = worker_at(elastic, i);
+        if (!worker_has_position(worker) || worker->status.step + 1 >= done)
+            continue;
+        n_lagging++;
+        if (done - worker->status.step > steps_max)
+            steps_max = done - worker->status.step;
+    }
+    if (n_lagging == 0)
+        return;
+    text_number(out, "lagging_workers", n_lagging);
+    text_number(out, "lag_steps", steps_max);
+}
+
 void elastic_write_summary(struct text *out, const struct part *part, uint64_t now_ms)
 {
     const struct elastic_job *elastic = part->job->elastic;
@@ -200,6 +221,7 @@ void elastic_write_summary(struct text *out, const struct part *part, uint64_t n
         text_number(out, "checkpoint_age_ms", age_at(now_ms, elastic->timer.saved_ms));
     text_number(out, "microbatches", elastic->spec.microbatches);
     text_number(out, "skipped_microbatches", part->skipped);
+    write_lag(out, elastic);
     write_problems(out, elastic, now_ms);
     write_statistics(out, elastic, now_ms);
 }

@@ -28,6 +28,7 @@ struct http_connection {
     struct list link;
     uint64_t deadline_ms; /* deadline of the connection, on the loop's clock */
     int fd;
+    enum entrance entrance;
     bool has_ended; /* the client sends no more, and libmicrohttpd has got an event for that */
 };
 
@@ -52,6 +53,7 @@ static void http_on_connection(void *context, struct MHD_Connection *connection,
         if (c == NULL)
             return; /* this connection has only the idle timeout of libmicrohttpd */
         c->fd = MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CONNECTION_FD)->connect_fd;
+        c->entrance = admin->new_entrance;
         list_init(&c->link);
         http_renew_deadline(admin, c);
         return;
@@ -62,6 +64,13 @@ static void http_on_connection(void *context, struct MHD_Connection *connection,
         free(c);
         *socket_context = NULL;
     }
+}
+
+static struct http_connection *http_connection_of(struct MHD_Connection *connection)
+{
+    const union MHD_ConnectionInfo *info =
+        MHD_get_connection_info(connection, MHD_CONNECTION_INFO_SOCKET_CONTEXT);
+    return info != NULL ? info->socket_context : NULL;
 }
 
 /* Returns the path behind "/KEY", or "" if it does not begin so. key NULL: the whole path. */
@@ -82,15 +91,23 @@ static enum MHD_Result http_on_request(void *context, struct MHD_Connection *con
     struct admin *admin = context;
     (void)version;
     (void)upload;
-    url = http_skip_key(url, admin->config.key);
+    const struct http_connection *c = http_connection_of(connection);
+    if (c == NULL) /* there was no memory to note its entrance */
+        return MHD_NO;
+    if (c->entrance == ENTRANCE_EXTRA_ADDRESS)
+        url = http_skip_key(url, admin->config.key);
+    if (*request != NULL && *upload_size > 0)
+        return MHD_NO;
     if (*request != NULL)
-        return *upload_size > 0 ? MHD_NO : route_request(admin, connection, method, url);
+        return route_request(admin, connection, c->entrance, method, url);
     *request = admin; /* not NULL, so that http_on_answered() counts the request */
     admin->answering++;
     admin->requests++;
     log_debug(admin->config.log, LOG_GROUP_ADMIN, "request", LOG_TEXT("method", method),
               LOG_TEXT("path", url));
-    return route_allows(method) ? MHD_YES : route_request(admin, connection, method, url);
+    if (route_allows(method))
+        return MHD_YES;
+    return route_request(admin, connection, c->entrance, method, url);
 }
 
 static void http_on_answered(void *context, struct MHD_Connection *connection, void **request,
@@ -102,10 +119,9 @@ static void http_on_answered(void *context, struct MHD_Connection *connection, v
         return;
     *request = NULL;
     admin->answering--;
-    const union MHD_ConnectionInfo *info =
-        MHD_get_connection_info(connection, MHD_CONNECTION_INFO_SOCKET_CONTEXT);
-    if (info != NULL && info->socket_context != NULL)
-        http_renew_deadline(admin, info->socket_context);
+    struct http_connection *c = http_connection_of(connection);
+    if (c != NULL)
+        http_renew_deadline(admin, c);
 }
 
 /* Disables the decoding of %XX in libmicrohttpd. route.c decodes names, because it must refuse %00
@@ -233,9 +249,12 @@ void http_drop_oldest(struct admin *admin)
     list_remove(first);
 }
 
-void http_add(struct admin *admin, int fd, const struct ip_address *peer)
+void http_add(struct admin *admin, int fd, const struct http_peer *peer)
 {
-    MHD_add_connection(admin->daemon, fd, &peer->any, peer->length); /* closes fd on failure */
+    /* libmicrohttpd calls http_on_connection() during this call, or closes fd after a failure. */
+    admin->new_entrance = peer->entrance;
+    MHD_add_connection(admin->daemon, fd, &peer->address.any, peer->address.length);
+    admin->new_entrance = ENTRANCE_WORKERS_PLAIN;
     /* A run can take long, so new connections share one. */
     uv_idle_start(&admin->again, http_on_turn);
 }

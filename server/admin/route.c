@@ -1,11 +1,18 @@
 /* Finds the answer to an HTTP request, and checks who asks.
  *
- * - Clients on other machines need a token: "Authorization: Bearer TOKEN", or any user name with
- *   the token as the password, for browsers.
- * - Clients on this machine need none, but must use a name of this machine. So a web page cannot
- *   read the pages through a name that leads to this machine (DNS rebinding).
- * - If the server has an admin key, no client needs a token: http.c has checked the key in the
- *   path. So a browser can use a published port of a container, where no client is local. */
+ * A token is sent as "Authorization: Bearer TOKEN", or as the password of any user name, for
+ * browsers. /healthz and /readyz need none. For other pages, the entrance decides:
+ *
+ * - On an address for workers, a server with credentials wants TLS and a token, also from loopback,
+ *   because a proxy on this machine connects from there. A server without credentials answers only
+ *   loopback clients.
+ * - On the Unix socket, a client needs a token only with --local token.
+ * - On the extra address, clients on other machines need a token, and with --local token all do. If
+ *   the server has an admin key, none does: http.c has checked the key in the path. So a browser can
+ *   use a published port of a container, where no client is local.
+ *
+ * A loopback client without a token must use a name of this machine. So a web page cannot read the
+ * pages through a name that leads to this machine (DNS rebinding). */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -15,6 +22,7 @@
 #include "admin/history.h"
 #include "dashboard/dashboard.h"
 #include "proto/transport.h"
+#include "tls/trust.h"
 
 #define TYPE_TEXT    "text/plain; charset=utf-8"
 #define TYPE_METRICS "text/plain; version=0.0.4; charset=utf-8"
@@ -23,6 +31,7 @@
 struct http_request {
     struct admin *admin;
     struct MHD_Connection *connection;
+    enum entrance entrance;
     const char *url;
     const char *name; /* the part of the path after the route */
 };
@@ -98,13 +107,29 @@ static enum code admit_token(const struct http_request *r, struct error *error)
     return code;
 }
 
+static bool is_from_loopback(const struct http_request *r)
+{
+    const union MHD_ConnectionInfo *info =
+        MHD_get_connection_info(r->connection, MHD_CONNECTION_INFO_CLIENT_ADDRESS);
+    return info != NULL && address_is_loopback(info->client_addr);
+}
+
+/* For a server with credentials. */
+static bool needs_token(const struct http_request *r)
+{
+    const struct admin_config *config = &r->admin->config;
+    if (r->entrance == ENTRANCE_UNIX_SOCKET)
+        return config->local_needs_token;
+    if (r->entrance == ENTRANCE_EXTRA_ADDRESS)
+        return config->key == NULL && (!is_from_loopback(r) || config->local_needs_token);
+    return true;
+}
+
 /* Sets admin.principal. Returns 0, or the status of the refusal; `error` says why. */
 static unsigned find_principal(const struct http_request *r, struct error *error)
 {
-    const struct admin_config *config = &r->admin->config;
-    const union MHD_ConnectionInfo *info =
-        MHD_get_connection_info(r->connection, MHD_CONNECTION_INFO_CLIENT_ADDRESS);
-    const bool near = info != NULL && address_is_loopback(info->client_addr);
+    const bool has_credentials = r->admin->config.authenticator != NULL;
+    const bool sends_token = header_of(r, "Authorization")[0] != '\0';
     const char *host = header_of(r, "Host");
     principal_trusted(&r->admin->principal);
     /* A page of another site can load answers as pictures or frames, and see whether that works.
@@ -114,10 +139,13 @@ static unsigned find_principal(const struct http_request *r, struct error *error
         error_set(error, CODE_PERMISSION_DENIED, "pages of other sites cannot read answers");
         return MHD_HTTP_FORBIDDEN;
     }
-    const bool needs_token = config->key == NULL && (!near || config->local_needs_token);
-    if (config->authenticator != NULL && (header_of(r, "Authorization")[0] != '\0' || needs_token))
+    if (has_credentials && r->entrance == ENTRANCE_WORKERS_PLAIN) {
+        error_set(error, CODE_UNAUTHENTICATED, "use https: " TOKEN_IS_MISSING);
+        return MHD_HTTP_UPGRADE_REQUIRED;
+    }
+    if (has_credentials && (sends_token || needs_token(r)))
         return admit_token(r, error) == CODE_OK ? 0 : MHD_HTTP_UNAUTHORIZED;
-    if (!near || host[0] == '\0' || dashboard_allows_host(host))
+    if (!is_from_loopback(r) || host[0] == '\0' || dashboard_allows_host(host))
         return 0;
     error_set(error, CODE_PERMISSION_DENIED,
               "'%.100s' is not a name of this machine; use localhost or 127.0.0.1", host);
@@ -267,11 +295,19 @@ static const struct route *find_route(const char *url)
 }
 
 enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connection,
-                              const char *method, const char *url)
+                              enum entrance entrance, const char *method, const char *url)
 {
     const struct route *route = find_route(url);
-    const struct http_request r = {admin, connection, url, route ? url + strlen(route->path) : ""};
+    const char *name = route != NULL ? url + strlen(route->path) : "";
+    const struct http_request r = {admin, connection, entrance, url, name};
+    const bool is_only_for_loopback =
+        admin->config.authenticator == NULL && entrance != ENTRANCE_EXTRA_ADDRESS;
     struct error error;
+    if (is_only_for_loopback && !is_from_loopback(&r))
+        return send_http_error(&r, MHD_HTTP_FORBIDDEN,
+                               "this server has no tokens, so its port for workers answers HTTP "
+                               "only on 127.0.0.1. Ask on the server's machine, or use the address "
+                               "of gradfoldd --admin");
     if (url[0] == '\0')
         return send_http_error(&r, MHD_HTTP_NOT_FOUND,
                                "use the whole address, with its key: http://HOST:PORT/KEY/");

@@ -4,7 +4,8 @@
  * 1. The first byte tells whether the client uses TLS. A plain client on this machine goes to
  *    libmicrohttpd. A plain client on another machine is told to use https, unless the server has
  *    an admin key: see route.c.
- * 2. The TLS handshake. A client from the port for workers has done steps 1 and 2 there.
+ * 2. The TLS handshake. A client from an address for workers has done steps 1 and 2 there, and
+ *    gets a tunnel even if it is plain.
  * 3. libmicrohttpd gets one end of a socket pair, and bytes are carried between both sockets.
  * 4. One side ends: the other side gets the rest, and then its end, too.
  *
@@ -59,7 +60,7 @@ struct tunnel {
     uv_poll_t outer_poll, inner_poll;
     uv_timer_t timer;
     unsigned handles; /* number of libuv handles that are not closed yet */
-    struct ip_address peer;
+    struct http_peer peer;
     struct lane in, out;
 };
 
@@ -106,7 +107,7 @@ static void tunnel_on_timer(uv_timer_t *timer)
 
 /* Carries bytes until one side has to wait. The bytes of a second read stay in the lane until the
  * next turn, so that the loop serves others. Returns false if the connection is broken. */
-static bool carry(struct lane *lane, struct stream *from, struct stream *to)
+static bool carry(struct lane *lane, struct stream *from, struct stream *to, bool is_to_inner)
 {
     for (int reads = 0; !lane->ended;) {
         if (lane->at == lane->n && lane->over) {
@@ -129,7 +130,7 @@ static bool carry(struct lane *lane, struct stream *from, struct stream *to)
         }
         ssize_t put = to->transport->write(
             to, &(struct iovec){lane->bytes + lane->at, lane->n - lane->at}, 1, NO_DESCRIPTOR);
-        if (put == -EPIPE && !to->tls)
+        if (put == -EPIPE && is_to_inner)
             lane->ended = true; /* libmicrohttpd has closed, but its answer can still be unread */
         if (put < 0)
             return put == -EAGAIN || lane->ended;
@@ -157,7 +158,9 @@ static void tunnel_carry(struct tunnel *t)
 {
     if (t->outer.unsent > 0)
         t->outer.transport->write(&t->outer, NULL, 0, NO_DESCRIPTOR);
-    bool works = carry(&t->out, &t->inner, &t->outer) && carry(&t->in, &t->outer, &t->inner);
+    bool works = carry(&t->out, &t->inner, &t->outer, false);
+    if (works)
+        works = carry(&t->in, &t->outer, &t->inner, true);
     if (!works || (t->in.ended && t->out.ended && !tunnel_kernel_sends(t))) {
         tunnel_close(t);
         return;
@@ -194,7 +197,7 @@ static void begin_carrying(struct tunnel *t)
 static void leave_plain(struct tunnel *t)
 {
     int fd = t->outer.fd;
-    if (!address_is_loopback(&t->peer.any) && t->admin->config.key == NULL) {
+    if (!address_is_loopback(&t->peer.address.any) && t->admin->config.key == NULL) {
         char request[LANE_BYTES];
         /* the kernel would reset the connection if the request stayed unread */
         ssize_t n = recv(fd, request, sizeof request, 0);
@@ -257,7 +260,7 @@ static void tunnel_on_ready(uv_poll_t *poll, int status, int events)
     admin->tunnels_ns += uv_hrtime() - start_ns;
 }
 
-void tunnels_add(struct admin *admin, struct stream stream, const struct ip_address *peer)
+void tunnels_add(struct admin *admin, struct stream stream, const struct http_peer *peer)
 {
     const int fd = stream.fd;
     struct unauthenticated *set = &admin->unauthenticated;
@@ -278,14 +281,14 @@ void tunnels_add(struct admin *admin, struct stream stream, const struct ip_addr
     t->inner = stream_of(&transport_tcp, -1);
     t->peer = *peer;
     list_append(&admin->tunnels, &t->link);
-    unauthenticated_enter(set, unauthenticated_address(set, &peer->any), &t->place);
+    unauthenticated_enter(set, unauthenticated_address(set, &peer->address.any), &t->place);
     admin->open++;
     uv_timer_start(&t->timer, tunnel_on_timer, ARRIVAL_MS, 0);
     tcp_set_options(fd);
-    if (stream.tls)
-        begin_carrying(t);
-    else
+    if (peer->entrance == ENTRANCE_EXTRA_ADDRESS)
         tunnel_wait(t);
+    else
+        begin_carrying(t);
 }
 
 void tunnels_close(struct admin *admin)

@@ -1,15 +1,16 @@
-/* How a client is authenticated, if the server has credentials.
+/* How a new client is authenticated, and how an HTTP client is told from a worker.
  *
- * 1. The address tells whether the client must authenticate: it is on another machine, or all
- *    clients need a token (--local token). There is only limited room for unauthenticated clients.
+ * 1. If the server has credentials, every TCP client must authenticate. A loopback address proves
+ *    nothing, because a proxy or a tunnel on this machine gives it to strangers. A client of the Unix
+ *    socket must authenticate only with --local token. There is only limited room for
+ *    unauthenticated clients.
  * 2. The first byte tells the protocol. 0x16 begins a TLS handshake. Everything else is plain.
  *    After an answer of TLS, a client needs a round trip, in which a flood would replace it. So it
  *    waits in the large set `answered`. With its next byte, it changes to `returned`, which is as
  *    small as `unknown`. So the work of unauthenticated clients forms no long queue, and new
  *    clients replace only clients that have made no progress.
- * 3. Plain HTTP clients are told that this is the port for workers. With --admin-on-listen, a client
- *    that has asked for HTTP in its TLS handshake is passed to the admin server, which checks its
- *    token and has its own limits.
+ * 3. A client that begins with an HTTP method, or has asked for HTTP in its TLS handshake, is passed
+ *    to the admin server, which checks its token and has its own limits.
  * 4. The first request of an unauthenticated client must be Hello, over TLS. Then the client is
  *    known, and gets the usual limits. There is room for max_connections authenticated clients.
  * 5. The token of a later Hello is ignored. Pulls belong to the first token, and must end with it.
@@ -36,16 +37,12 @@
 enum {
     HANDSHAKE_MS = 5000,
     BUSY_MS = 2000,               /* replaces HANDSHAKE_MS while there are many handshakes */
+    REJECTED_SILENCE_MS = 100,    /* time for a rejected client to show that it wants HTTP */
     HELLO_HEADER_BYTES = 8 << 10, /* size limit of Hello's header, with a token */
     METHOD_BYTES = 4
 };
 
 static const char not_admitted[] = "client not admitted";
-static const char http_answer[] = "HTTP/1.1 426 Upgrade Required\r\n"
-                                  "Connection: close\r\n"
-                                  "Content-Type: text/plain\r\n\r\n"
-                                  "This is the port of gradfoldd for workers. The server answers "
-                                  "HTTP on its --admin port.\n";
 
 /* -- Room for new connections -- */
 
@@ -60,12 +57,8 @@ static struct sockaddr_storage peer_address(const struct stream *stream)
 static bool is_unknown(const struct net *net, const struct stream *stream)
 {
     const struct handshakes *a = net->config.handshakes;
-    if (!a->credentials)
-        return false;
-    const struct sockaddr_storage address = peer_address(stream);
-    const bool is_near = stream->transport != &transport_tcp ||
-                         address_is_loopback((const struct sockaddr *)&address);
-    return !is_near || a->local_needs_token;
+    const bool is_tcp = stream->transport == &transport_tcp;
+    return a->credentials != NULL && (is_tcp || a->local_needs_token);
 }
 
 /* A client of the Unix socket can choose any address, so it counts by its user. */
@@ -172,11 +165,15 @@ bool handshake_has_room(const struct net *net, const struct stream *stream)
     return has_room || is_unknown(net, stream);
 }
 
+static bool may_use_tls(const struct connection *c)
+{
+    return c->socket.stream.transport == &transport_tcp && c->net->config.handshakes->credentials;
+}
+
 void handshake_begin(struct connection *c)
 {
-    const bool is_unix = c->socket.stream.transport != &transport_tcp;
-    const bool has_tls = !is_unix && c->net->config.handshakes->credentials;
-    c->state = has_tls ? CONNECTION_ARRIVING : CONNECTION_OPEN;
+    const bool may_use_http = c->net->config.handshakes->pass_http != NULL;
+    c->state = may_use_tls(c) || may_use_http ? CONNECTION_ARRIVING : CONNECTION_OPEN;
     principal_trusted(&c->principal);
     if (c->rejected)
         return;
@@ -209,6 +206,16 @@ static void begin_tls(struct connection *c)
         c->must_close = true;
 }
 
+/* Ends the state CONNECTION_ARRIVING. */
+static void settle_protocol(struct connection *c, bool wants_http)
+{
+    c->is_http = wants_http && c->net->config.handshakes->pass_http != NULL;
+    if (c->is_http)
+        c->must_close = true; /* connection_close() passes the stream on */
+    else
+        c->state = c->rejected ? CONNECTION_DRAINING : CONNECTION_OPEN;
+}
+
 /* Returns false if there is no first byte yet. */
 static bool find_protocol(struct connection *c)
 {
@@ -217,13 +224,10 @@ static bool find_protocol(struct connection *c)
     ssize_t n = recv(fd, start, sizeof start, MSG_PEEK);
     if (n < 0 && errno == EAGAIN)
         return false;
-    if (n > 0 && start[0] == TLS_FIRST_BYTE) {
+    if (start[0] == TLS_FIRST_BYTE && may_use_tls(c))
         begin_tls(c);
-    } else {
-        c->state = c->rejected ? CONNECTION_DRAINING : CONNECTION_OPEN;
-        if (is_http(start) && send(fd, http_answer, sizeof http_answer - 1, MSG_NOSIGNAL) > 0)
-            c->state = CONNECTION_DRAINING;
-    }
+    else
+        settle_protocol(c, is_http(start));
     return true;
 }
 
@@ -244,12 +248,7 @@ bool handshake_continue(struct connection *c)
         return false;
     }
     if (failure == 0) {
-        const bool serves_http = c->net->config.handshakes->pass_http != NULL && !c->rejected;
-        c->is_http = serves_http && credentials_client_wants_http(tls_of(stream));
-        if (c->is_http)
-            c->must_close = true; /* connection_close() passes the stream on */
-        else
-            c->state = c->rejected ? CONNECTION_DRAINING : CONNECTION_OPEN;
+        settle_protocol(c, credentials_client_wants_http(tls_of(stream)));
     } else {
         net_warn(c->net, not_admitted, c->name, &error);
         c->must_close = true;
@@ -302,6 +301,13 @@ static unsigned timeout_ms(const struct connection *c)
 void handshake_sweep(struct connection *c, uint64_t now_ms)
 {
     struct error error;
+    const bool is_plain_refusal_due = c->state == CONNECTION_ARRIVING && c->rejected &&
+                                      !may_use_tls(c) &&
+                                      now_ms - c->opened_ms >= REJECTED_SILENCE_MS;
+    if (is_plain_refusal_due) {
+        settle_protocol(c, false);
+        connection_set_dirty(c);
+    }
     bool arrives = c->state == CONNECTION_ARRIVING && (c->rejected || c->socket.stream.tls);
     if ((!c->must_authenticate && !arrives) || now_ms - c->opened_ms < timeout_ms(c))
         return;

@@ -29,10 +29,10 @@ struct handshakes {
     /* TLS credentials; NULL: all connections are plain, and all clients are known. */
     struct credentials *credentials;
     struct authenticator *authenticator; /* checks tokens; NULL if `credentials` is NULL */
-    bool local_needs_token;              /* clients on this machine must authenticate, too */
+    bool local_needs_token;              /* clients of the Unix socket must authenticate, too */
     unsigned answered_places;            /* the most clients in `answered` */
     void (*refresh)(struct server *);    /* reads changed files; called before a handshake */
-    /* Takes the TLS stream of an HTTP client, in the thread of any loop. NULL: the port for workers
+    /* Takes the stream of an HTTP client, in the thread of any loop. NULL: the port for workers
      * answers no HTTP. */
     void (*pass_http)(struct server *, struct stream);
     struct server *server;

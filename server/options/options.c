@@ -8,6 +8,7 @@
 #include <unistd.h>
 
 #include "core/limits.h"
+#include "proto/transport.h"
 
 #define FREE_PORT "127.0.0.1:0"
 
@@ -30,22 +31,17 @@ const struct command_option options_table[] = {
     {.name = "admin",
      .value = "ADDR:PORT",
      .kind = OPTION_TEXT,
-     .help = "serve the dashboard, /healthz, /readyz, /metrics and /v1/jobs over HTTP\n"
-             "on this address. 'off' disables HTTP",
+     .help = "an extra address for Prometheus and browsers, which serves the\n"
+             "dashboard, /healthz, /readyz, /metrics and /v1/jobs over HTTP. 'off'\n"
+             "opens no extra address. The addresses of --listen serve these pages, too",
      .default_text = "127.0.0.1:7434",
      .variable = "GRADFOLDD_ADMIN"},
-    {.name = "admin-on-listen",
-     .kind = OPTION_SWITCH,
-     .help = "also serve the pages of --admin on the addresses of --listen, where they\n"
-             "require HTTPS",
-     .default_text = "off",
-     .variable = "GRADFOLDD_ADMIN_ON_LISTEN"},
     {.name = "admin-key",
      .value = "KEY",
      .kind = OPTION_TEXT,
-     .help = "answer only HTTP requests whose path starts with /KEY. Such requests\n"
-             "need neither HTTPS nor a token. Prefer the environment variable, because\n"
-             "other users can read a command line",
+     .help = "on the address of --admin, answer only requests whose path starts with\n"
+             "/KEY. Such requests need neither HTTPS nor a token. Prefer the\n"
+             "environment variable, because other users can read a command line",
      .variable = "GRADFOLDD_ADMIN_KEY"},
     {.name = "unix",
      .value = "PATH",
@@ -76,8 +72,10 @@ const struct command_option options_table[] = {
      .value = "RULE",
      .kind = OPTION_WORD,
      .words = local_words,
-     .help = "whether programs on this machine need a token: with 'open' they do not,\n"
-             "and with 'token' they do",
+     .help = "with 'token', all programs on this machine need a token. With 'open',\n"
+             "they need one only on the addresses of --listen, and only if other\n"
+             "machines can reach the server or it has --tls-cert. Use 'token' behind a\n"
+             "proxy",
      .default_text = "open",
      .variable = "GRADFOLDD_LOCAL"},
     {.name = "identity",
@@ -211,10 +209,11 @@ const struct command_option options_table[] = {
     {.name = "run",
      .value = "COMMAND [ARGUMENT]...",
      .kind = OPTION_TEXT,
-     .help = "start a throwaway server, run COMMAND with the server's address in\n"
-             "GRADFOLD_SERVER, and exit with the command's status. --run must be the\n"
-             "last option. The server then ignores all GRADFOLDD_ variables, and\n"
-             "defaults to free ports, no state directory and --log-level warn"},
+     .help = "start a throwaway server, and execute COMMAND with the server's address\n"
+             "in GRADFOLD_SERVER and its process id in GRADFOLD_SERVER_PID. The server\n"
+             "ends with the command. --run must be the last option. The server then\n"
+             "ignores all GRADFOLDD_ variables, and defaults to free ports, no state\n"
+             "directory and --log-level warn"},
     {.name = "help", .letter = 'h', .kind = OPTION_PRINT, .help = "print the options and exit"},
     {.name = "version", .kind = OPTION_PRINT, .help = "print the version and exit"},
     {.name = "member",
@@ -398,8 +397,8 @@ static enum command_line_outcome read_addresses(struct command_line *line, struc
     const char *admin = command_line_text(line, "admin");
     if (is_throwaway && command_line_value(line, "admin")->is_default)
         admin = FREE_PORT;
-    o->has_admin = !o->is_private && strcmp(admin, "off") != 0;
-    o->admin_on_listen = o->has_admin && command_line_on(line, "admin-on-listen");
+    o->serves_http = !o->is_private;
+    o->has_admin = o->serves_http && strcmp(admin, "off") != 0;
     o->is_of_member = command_line_on(line, "member");
     if (o->has_admin && !ip_address_parse(admin, &o->admin))
         return command_line_refuse(line, "admin", admin, address_expected);
@@ -448,6 +447,14 @@ static enum command_line_outcome read_texts(struct command_line *line, struct se
         return command_line_refuse(line, "unix-mode", mode,
                                    "expected an octal file mode from 0 to 777, such as 660");
     return read_addresses(line, o);
+}
+
+bool options_need_credentials(const struct server_options *o)
+{
+    bool is_reachable = o->has_admin && !address_is_loopback(&o->admin.any);
+    for (unsigned i = 0; i < o->n_listen; i++)
+        is_reachable = is_reachable || !address_is_loopback(&o->listen[i].any);
+    return !o->insecure && (is_reachable || o->local_needs_token || o->tls_cert[0]);
 }
 
 /* -- The command of --run -- */

@@ -18,11 +18,11 @@ enum {
 struct server_options {
     struct ip_address listen[OPTIONS_LISTEN_MAX];
     unsigned n_listen; /* 0: workers can use only the Unix socket */
-    bool has_admin;
-    bool admin_on_listen; /* the addresses for workers answer https, too */
-    bool is_of_member;    /* see core_config */
+    bool serves_http;  /* the addresses for workers answer HTTP, too */
+    bool has_admin;    /* there is an extra address for HTTP */
+    bool is_of_member; /* see core_config */
     struct ip_address admin;
-    char admin_key[64 + 1];                /* the secret start of all HTTP paths; "": none */
+    char admin_key[64 + 1];                /* the secret start of paths on `admin`; "": none */
     char unix_path[OPTIONS_UNIX_PATH_MAX]; /* "": no Unix socket */
     bool unix_is_default;                  /* no --unix: main() makes a folder for the socket */
     unsigned unix_mode;                    /* file mode of the Unix socket */
@@ -31,7 +31,7 @@ struct server_options {
     bool state_is_default;                 /* no --state-dir: default_state_choose() chooses one */
     bool is_private;                       /* the server ends with its ranks: see private.h */
     bool insecure;                         /* neither TLS nor tokens */
-    bool local_needs_token;                /* clients on this machine need a token, too */
+    bool local_needs_token;                /* also on the Unix socket and on `admin` */
     char identity[OPTIONS_PATH_MAX];       /* "": the default of tls/identity.h */
     char tls_cert[OPTIONS_PATH_MAX];       /* "": the certificate of the identity */
     char tls_key[OPTIONS_PATH_MAX];        /* "": in the file of tls_cert */
@@ -87,5 +87,9 @@ int options_find_command(int argc, char *const *argv);
 enum options_outcome options_read(int argc, char *const *argv, const struct machine *machine,
                                   struct server_options *options,
                                   char error[static COMMAND_LINE_ERROR_MAX]);
+
+/* Does the server use TLS and tokens? It does if other machines can reach it, or if an option asks
+ * for them. */
+bool options_need_credentials(const struct server_options *options);
 
 void options_print_help(FILE *out);

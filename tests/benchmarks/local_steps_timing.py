@@ -45,8 +45,8 @@ def start(cluster, machines, options):
 
 
 def save_status(machine):
-    if admin := re.search(r"gradfoldctl status (--admin \S+)", machine.output()):
-        status = machine.shell(f"gradfoldctl status {admin[1]} {JOB} 2>&1 || true")
+    if server := re.search(r"gradfoldctl status (--\w+ \S+)", machine.output()):
+        status = machine.shell(f"gradfoldctl status {server[1]} {JOB} 2>&1 || true")
         machine.log.with_name("status.txt").write_text(status, "utf-8")
 
 

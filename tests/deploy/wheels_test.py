@@ -206,7 +206,6 @@ class Machines(unittest.TestCase):
                 files["gradfoldctl"],
                 "jobs",
                 GRADFOLD_SERVER="%s:%d" % server.address,
-                GRADFOLD_ADMIN="%s:%d" % server.admin,
             )
             self.assertIn("float32-sum-exact", jobs)
         self.assertEqual(

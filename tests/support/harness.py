@@ -17,7 +17,6 @@ PR_SET_PDEATHSIG = 1
 USER_VARIABLES = {
     "GRADFOLDD_LISTEN": "nowhere",
     "GRADFOLDD_MEMORY": "none",
-    "GRADFOLD_ADMIN": "192.0.2.1:1",
     "GRADFOLD_CA": "/nowhere",
     "GRADFOLD_CERT": "/nowhere",
     "GRADFOLD_CHECKPOINT_DIR": "s3://real-bucket",
@@ -25,6 +24,7 @@ USER_VARIABLES = {
     "GRADFOLD_KEY": "/nowhere",
     "GRADFOLD_SECRET": "real",
     "GRADFOLD_SERVER": "192.0.2.1:1",
+    "GRADFOLD_SERVER_PID": "0",
     "GRADFOLD_TOKEN": "real",
     "GRADFOLD_TOKEN_FILE": "/nowhere",
     "NOTIFY_SOCKET": "/nowhere",

@@ -16,21 +16,23 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def gradfold_server(monkeypatch: pytest.MonkeyPatch) -> "Iterator[Server]":
-    """A new gradfoldd for this test, with its addresses in GRADFOLD_SERVER and GRADFOLD_ADMIN.
+    """A new gradfoldd for this test, with its address in GRADFOLD_SERVER.
 
     The user's token, secret and checkpoint folder are hidden during the test.
     """
     from gradfold import testing
     from gradfold._util import env
 
-    # With the test's own `monkeypatch`, its undo() would bring the user's real settings back.
-    with testing.server() as server, pytest.MonkeyPatch.context() as patch:
-        for variable in list(os.environ):
-            if testing._is_hidden(variable):
-                patch.delenv(variable)
-        assert server.admin_address is not None
-        patch.setenv(env.SERVER, server.address)
-        patch.setenv(env.ADMIN, server.admin_address)
+    with testing.server() as server:
+        before = {name: value for name, value in os.environ.items() if testing._is_hidden(name)}
+        # The test's own `monkeypatch` undoes these changes and those of the test in one order.
+        for name in before:
+            monkeypatch.delenv(name)
+        monkeypatch.setenv(env.SERVER, server.address)
         yield server
-        # If the test has changed one of these variables, a later undo() would bring ours back.
-        monkeypatch.undo()
+        # `monkeypatch` ends only after the teardown of the fixtures that have used it earlier.
+        # These must find their own values again, unless somebody has changed them since.
+        if os.environ.get(env.SERVER) == server.address:
+            del os.environ[env.SERVER]
+        for name, value in before.items():
+            os.environ.setdefault(name, value)

@@ -32,10 +32,10 @@ _LOOPBACK_OF_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 # server/run_command.c has the same list.
 _HIDDEN_VARIABLES = (
     *env.CREDENTIALS,
-    env.ADMIN,
     env.CHECKPOINT_DIR,
     env.SECRET,
     env.SERVER,
+    "GRADFOLD_SERVER_PID",
     "NOTIFY_SOCKET",
     "STATE_DIRECTORY",
     "WATCHDOG_USEC",
@@ -62,9 +62,9 @@ class Server:
 
     Attributes:
         address: The address for `gradfold.connect()`, such as "127.0.0.1:40123".
-        admin_address: The address for HTTP, or None with `admin="off"`.
-        token: The root token, or None if the server has made no identity. It makes one with
-            `local="token"`, or if other machines can reach it.
+        admin_address: The extra address for HTTP, or None with `admin="off"`.
+        token: The root token, which TCP clients need, or None if the server has no credentials.
+            It has them with `local="token"`, or if other machines can reach it.
     """
 
     def __init__(self) -> None:

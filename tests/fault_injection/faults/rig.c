@@ -17,7 +17,7 @@ static void read_options(struct server_options *options)
     char *argv[] = {"gradfoldd", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"};
     machine_detect(&machine);
     must(options_read(sizeof argv / sizeof *argv, argv, &machine, options, error) == OPTIONS_RUN);
-    options->has_admin = false;
+    options->serves_http = options->has_admin = false;
     options->threads = 2;
     options->max_connections = 32;
     options->job_bytes = 256 << 20;

@@ -24,7 +24,7 @@ static void created(struct rig *rig)
 
 static void with_admin(struct rig *rig)
 {
-    rig->options.has_admin = true;
+    rig->options.serves_http = rig->options.has_admin = true;
 }
 
 static void with_two_listeners(struct rig *rig)

@@ -22,7 +22,7 @@ static void large_created(struct rig *rig)
 
 static void with_admin(struct rig *rig)
 {
-    rig->options.has_admin = true;
+    rig->options.serves_http = rig->options.has_admin = true;
 }
 
 static void with_two_connections(struct rig *rig)

@@ -64,7 +64,7 @@ class ElasticServers(Case):
         part = {"part": "checkpoint", "elastic": True, "internal": True, "world_size": 1}
         spec = new("JobSpec", name="fit", elastic_spec=settings, **part)
         succeed(worker.call("create_job", spec=spec, run=run))
-        status = ("status", "--admin", listed([replica.admin, origin.admin]))
+        status = ("status", "--server", listed([replica.address, origin.address]))
         self.assertRegex(self.output(*status), r"fit +step 2 .* no workers")
         succeed(worker.call("claim", job="fit", step=2, lineage=1, want=wire.WANT_RESUME))
         self.assertRegex(self.output(*status), r"fit +step 2 .* running")

@@ -60,6 +60,14 @@ class ElasticStatus(Case):
         )
         self.expect_metrics(workers=None, final_workers=0, folder_step=6)
 
+    def test_a_worker_that_lags_behind_is_a_problem(self):
+        training = self.start()
+        training.claim(training.connect(), name="distant:1")
+        training.train(1)
+        self.assertNotIn("behind", self.output("status"))
+        training.train(8)
+        self.assertIn(f"{self.job}: 1 worker lags up to 9 steps behind", self.output("status"))
+
     def test_a_worker_is_shown_with_the_micro_batches_that_it_was_assigned(self):
         training = self.start(microbatches=1)
         training.claim(training.connect(), wire.WANT_WORK, name="alpha:1", wait_ms=10_000)

@@ -23,7 +23,7 @@ def address_of(server):
 class MemberStatus(Case):
     def setUp(self):
         super().setUp()
-        if any(self.is_open(port) for port in (7433, 7434)):
+        if self.is_open(7433):
             self.skipTest("a server has the default port")
         self.own = self.start_server()
         self.command = self.own.connect()
@@ -37,11 +37,11 @@ class MemberStatus(Case):
 
     def environment(self, **more):
         variables = super().environment()
-        del variables["GRADFOLD_SERVER"], variables["GRADFOLD_ADMIN"]
+        del variables["GRADFOLD_SERVER"]
         return {**variables, "XDG_STATE_HOME": self.folder, **more}
 
     def start_server(self, secret="s" * 32):
-        server = SecureServer("--admin-on-listen")
+        server = SecureServer()
         self.run_tool("token", "init", server.identity, "--from-secret", stdin=secret)
         self.addCleanup(server.kill)
         return server.start()
@@ -50,7 +50,7 @@ class MemberStatus(Case):
         running = self.path("gradfold/running")
         os.makedirs(running, exist_ok=True)
         shutil.copy(server.port_file, os.path.join(server.folder.name, "server.ports"))
-        name = f"{host or socket.gethostname()}@{job}@{server.admin[1]}"
+        name = f"{host or socket.gethostname()}@{job}@{server.address[1]}"
         os.symlink(server.folder.name, os.path.join(running, name))
 
     def know(self, *members):
@@ -78,7 +78,7 @@ class MemberStatus(Case):
         self.assertRegex(text, r"127.0.0.1:1 +leaving, but its server has not answered")
         self.assertRegex(text, r"gone-4:1 +left or lost 1 min 36 s ago\n... and 2 more")
         self.assertNotIn("gone-1", text)
-        status = self.json("status", "job", "--admin", "%s:%d" % self.own.admin)
+        status = self.json("status", "job", "--server", address_of(self.own))
         self.assertEqual((len(status["members"]), status["jobs"][0]["step"]), (9, 5))
         self.assertIn("step 5 of 1,000", self.output("top", "--interval=50ms"))
 
@@ -151,4 +151,4 @@ class MemberStatus(Case):
     def test_links_of_other_hosts_and_stale_links_are_ignored(self):
         self.link(self.start_server(), "job", host="elsewhere")
         self.own.kill()
-        self.assertIn("127.0.0.1:7434", self.error("status", status=UNREACHABLE))
+        self.assertIn("127.0.0.1:7433", self.error("status", status=UNREACHABLE))

@@ -26,20 +26,23 @@ def run(*arguments, **options):
     return done
 
 
-class Supervised:
+class Started:
     """A shell script under --run, which has printed its first line."""
 
     def __init__(self, process):
         self.process = process
-        command_pid, token_file = process.stdout.readline().split()
-        self.command_pid, self.folder = int(command_pid), Path(token_file).parent
-        children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
-        [self.server_pid] = set(map(int, children)) - {self.command_pid}
+        command_pid, server_pid, token_file = process.stdout.readline().split()
+        assert int(command_pid) == process.pid
+        self.server_pid, self.folder = int(server_pid), Path(token_file).parent
+
+    def await_cleanup(self):
+        wait_until(lambda: has_ended(self.server_pid), "the end of the server")
+        wait_until(lambda: not self.folder.exists(), "the removal of the folder")
 
 
 @contextlib.contextmanager
-def supervised(before="", then="exec sleep 600", **options):
-    script = f"{before}\necho $$ $GRADFOLD_TOKEN_FILE\n{then}"
+def started_script(before="", then="exec sleep 600", **options):
+    script = f"{before}\necho $$ $GRADFOLD_SERVER_PID $GRADFOLD_TOKEN_FILE\n{then}"
     with subprocess.Popen(
         [binary(), "--local=token", "--run", "sh", "-c", script],
         stdin=subprocess.PIPE,
@@ -50,14 +53,22 @@ def supervised(before="", then="exec sleep 600", **options):
         **options,
     ) as process:
         try:
-            yield Supervised(process)
+            yield Started(process)
         finally:
             process.kill()
 
 
 @pytest.mark.parametrize(
     "options",
-    [[], ["--local=token"], ["--listen=0.0.0.0:0"], ["--listen=off"], ["--unix=off"]],
+    [
+        [],
+        ["--local=token"],
+        ["--listen=0.0.0.0:0"],
+        ["--listen=off"],
+        ["--listen=off", "--local=token"],
+        ["--unix=off"],
+        ["--admin=off"],
+    ],
     ids=str,
 )
 def test_the_command_reaches_the_server_and_the_home_stays_empty(tmp_path, options):
@@ -72,9 +83,8 @@ def test_the_command_reaches_the_server_and_the_home_stays_empty(tmp_path, optio
 def test_the_command_has_none_of_the_users_settings():
     variables = os.environ | USER_VARIABLES | {"GRADFOLD_TRACE": "1"}
     seen = json.loads(run("--run", sys.executable, "-c", PRINT_ENVIRONMENT, env=variables).stdout)
-    assert seen.keys() & USER_VARIABLES.keys() == {"GRADFOLD_SERVER", "GRADFOLD_ADMIN"}
+    assert seen.keys() & USER_VARIABLES.keys() == {"GRADFOLD_SERVER", "GRADFOLD_SERVER_PID"}
     assert seen["GRADFOLD_SERVER"].startswith("127.0.0.1:") and seen["GRADFOLD_TRACE"] == "1"
-    assert seen["GRADFOLD_ADMIN"].startswith("127.0.0.1:")
 
 
 def test_two_servers_run_at_once():
@@ -85,7 +95,8 @@ def test_two_servers_run_at_once():
     "command, status, words",
     [
         (["sh", "-c", "exit 7"], 7, ""),
-        (["sh", "-c", "kill -KILL $$"], 128 + signal.SIGKILL, ""),
+        (["sh", "-c", "kill -KILL $$"], -signal.SIGKILL, ""),
+        (["sh", "-c", "ulimit -c 0; kill -ABRT $$"], -signal.SIGABRT, ""),
         (["no-such-program"], 127, "cannot run 'no-such-program'"),
         (["/dev/null"], 126, "cannot run '/dev/null'"),
         ([], 2, "--run needs a value"),
@@ -101,15 +112,16 @@ def test_the_command_does_not_run_without_a_server():
     assert (done.returncode, done.stdout) == (1, "") and "cannot listen" in done.stderr
 
 
-def test_the_command_inherits_input_signal_settings_and_limits():
+@pytest.mark.parametrize("on_child", [signal.SIG_IGN, signal.SIG_DFL], ids=str)
+def test_the_command_inherits_input_signal_settings_and_limits(on_child):
     def prepare():
-        for number in (signal.SIGCHLD, signal.SIGTERM):
-            signal.signal(number, signal.SIG_IGN)
-        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        signal.signal(signal.SIGCHLD, on_child)
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1, signal.SIGCHLD])
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (200, hard))
 
-    pattern = "^Sig(Blk|Ign)|open files|input"
+    pattern = "^(SigBlk|SigIgn|ShdPnd)|open files|input"
     command = ["grep", "-hE", pattern, "/proc/self/status", "/proc/self/limits", "-"]
     options = {"preexec_fn": prepare, "input": "input\n"}
     done = run("--run", *command, **options)
@@ -119,54 +131,59 @@ def test_the_command_inherits_input_signal_settings_and_limits():
     assert run("--run", *descriptors).stdout == subprocess.check_output(descriptors, text=True)
 
 
+def test_the_command_has_no_children():
+    done = run("--run", sys.executable, "-c", "import os; os.wait()")
+    assert "ChildProcessError" in done.stderr
+
+
 @pytest.mark.parametrize("name", ["TERM", "INT", "HUP", "USR1"])
-def test_a_signal_reaches_the_command_and_nothing_stays(name):
+def test_the_server_outlives_a_signal_to_the_group_and_then_nothing_stays(name):
     number = signal.Signals[f"SIG{name}"]
-    with supervised(
+    with started_script(
         f"trap 'gradfoldctl ping && exit 9' {name}",
         "while :; do sleep 0.02; done",
         preexec_fn=lambda: signal.signal(number, signal.SIG_DFL),
     ) as started:
-        started.process.send_signal(number)
+        os.killpg(started.process.pid, number)
         assert started.process.wait(SECONDS) == 9
-        assert has_ended(started.server_pid) and not started.folder.exists()
+        started.await_cleanup()
 
 
-@pytest.mark.parametrize("kill", [os.kill, os.killpg])
-def test_nothing_outlives_a_killed_supervisor(kill):
-    with supervised() as started:
-        kill(started.process.pid, signal.SIGKILL)
-        wait_until(lambda: has_ended(started.command_pid), "the end of the command")
-        wait_until(lambda: has_ended(started.server_pid), "the end of the server")
-        assert not started.folder.exists()
+@pytest.mark.parametrize("to_server", [0, signal.SIGSTOP, signal.SIGKILL], ids=str)
+def test_nothing_outlives_a_killed_command(to_server):
+    with started_script() as started:
+        os.kill(started.server_pid, to_server)
+        os.killpg(started.process.pid, signal.SIGKILL)
+        started.await_cleanup()  # although nobody has waited for the command yet
 
 
-def test_a_server_that_has_died_is_reported_and_its_folder_is_removed():
-    with supervised(then="read -r line") as started:
-        os.kill(started.server_pid, signal.SIGKILL)
-        _, errors = started.process.communicate("\n", SECONDS)
-        assert started.process.returncode == 0 and "failed with status 137" in errors
-        assert not started.folder.exists()
+def test_a_test_can_kill_its_server_and_keeps_its_own_status():
+    script = """kill -KILL $GRADFOLD_SERVER_PID
+        while kill -0 $GRADFOLD_SERVER_PID; do sleep 0.02; done
+        test -e $GRADFOLD_TOKEN_FILE && exit 5"""
+    with started_script(then=script) as started:
+        _, errors = started.process.communicate(timeout=SECONDS)
+        assert started.process.returncode == 5 and "failed with status 137" in errors
+        started.await_cleanup()
 
 
-# The supervisor handles pending signals by their number, so a second SIGINT would precede SIGTERM.
-COUNT_INTERRUPTS = """
+# Real-time signals are queued, so a second delivery would not merge with the first.
+COUNT_SIGNALS = """
 import os, signal, subprocess, sys
-awaited = [signal.SIGINT, signal.SIGTERM]
-signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
-os.kill(os.getppid(), signal.SIGSTOP)
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT, signal.SIGRTMIN])
 print("ready", flush=True)
-assert signal.sigwait(awaited) == signal.SIGINT
-os.kill(os.getppid(), signal.SIGTERM)
-os.kill(os.getppid(), signal.SIGCONT)
-assert signal.sigwait(awaited) == signal.SIGTERM
-sys.exit(subprocess.call(["gradfoldctl", "ping"]))
+signal.sigwait([signal.SIGINT])
+os.killpg(0, signal.SIGRTMIN)
+signal.sigwait([signal.SIGRTMIN])
+status = subprocess.call(["gradfoldctl", "ping"])
+assert not signal.sigpending()
+sys.exit(status)
 """
 
 
-def test_ctrl_c_reaches_the_command_once_and_the_server_never():
+def test_ctrl_c_and_a_signal_to_the_group_reach_the_command_once_and_the_server_never():
     controller, terminal = pty.openpty()
-    command = ["setsid", "--ctty", binary(), "--run", sys.executable, "-c", COUNT_INTERRUPTS]
+    command = ["setsid", "--ctty", binary(), "--run", sys.executable, "-c", COUNT_SIGNALS]
     with subprocess.Popen(command, stdin=terminal, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout.readline() == "ready\n"

@@ -24,11 +24,8 @@ class Several(Case):
 
     def environment(self, **more):
         """A variable with the value None is not set."""
-        lists = {
-            "GRADFOLD_SERVER": ",".join("%s:%d" % one.address for one in self.all),
-            "GRADFOLD_ADMIN": ",".join("%s:%d" % one.admin for one in self.all),
-        }
-        found = super().environment(**{**lists, **more})
+        servers = ",".join("%s:%d" % one.address for one in self.all)
+        found = super().environment(**{"GRADFOLD_SERVER": servers, **more})
         return {name: value for name, value in found.items() if value is not None}
 
     def setUp(self):
@@ -83,7 +80,7 @@ class Several(Case):
         told = self.json("status")
         self.assertLessEqual(set(self.jobs), {job["name"] for job in told["jobs"]})
         self.assertEqual(
-            [one["address"] for one in told["servers"]], ["%s:%d" % one.admin for one in self.all]
+            [one["address"] for one in told["servers"]], ["%s:%d" % one.address for one in self.all]
         )
         for command in ("status", "top"):
             text = self.output(command)
@@ -103,20 +100,18 @@ class Several(Case):
     @pytest.mark.slow
     def test_a_server_that_does_not_answer_is_named_and_the_others_are_shown(self):
         some = "%s:%d," % self.server.address + NOBODY
-        ports = "%s:%d," % self.server.admin + NOBODY
         mine = set(self.json("jobs", "-s", "%s:%d" % self.server.address))
         for command, expected in (("jobs", mine), ("ping", ["gradfoldd"]), ("status", mine)):
             done = self.run_tool(
                 command,
                 status=UNREACHABLE,
                 GRADFOLD_SERVER=some,
-                GRADFOLD_ADMIN=ports,
                 GRADFOLD_TIMEOUT="2s",
             )
             for word in expected:
                 self.assertIn(word, done.stdout)
             self.assertIn(NOBODY, done.stderr)
-        text = self.output("top", GRADFOLD_ADMIN=ports)
+        text = self.output("top", GRADFOLD_SERVER=some)
         self.assertIn(f"NO ANSWER: cannot get '/metrics' from '{NOBODY}'", text)
 
     def test_dashboard_answers_like_one_server(self):
@@ -172,30 +167,16 @@ class Several(Case):
         dashboard.terminate()
         self.assertEqual(dashboard.wait(SECONDS), DONE)
 
-    def test_the_http_addresses_follow_from_the_list(self):
-        """Nobody listens on port 7434 of these addresses."""
-        logged = self.error(
-            "status",
-            GRADFOLD_ADMIN=None,
-            status=UNREACHABLE,
-            GRADFOLD_SERVER="127.77.0.{1..2}:5,[::1]:5",
-        )
-        for address in ("127.77.0.1:7434", "127.77.0.2:7434", "[::1]:7434"):
+    def test_status_asks_exactly_the_addresses_of_the_list(self):
+        servers = "127.77.0.{1..2}:5,127.77.0.1:6,[::1]:5,unix:/nowhere"
+        logged = self.error("status", status=UNREACHABLE, GRADFOLD_SERVER=servers)
+        for address in ("127.77.0.1:5", "127.77.0.2:5", "127.77.0.1:6", "[::1]:5", "unix:/nowhere"):
             self.assertIn(f"'{address}'", logged)
-        logged = self.error(
-            "status",
-            GRADFOLD_ADMIN=None,
-            status=UNREACHABLE,
-            GRADFOLD_SERVER="127.77.0.1:5,127.77.0.1:6,unix:/a,127.0.0.1:7",
-        )
-        self.assertEqual(
-            (logged.count("'127.77.0.1:7434'"), logged.count("'127.0.0.1:7434'")), (1, 1)
-        )
 
     def test_wrong_lists_are_refused(self):
         for arguments in (
             ("jobs", "-s", "a{1..0}"),
             ("ping", "-s", "a,a"),
-            ("status", "-a", "a{0..99}"),
+            ("status", "-s", "a{0..99}"),
         ):
             self.assertIn("cannot use address", self.error(*arguments, status=USAGE))

@@ -156,7 +156,7 @@ class Tokens(Case):
         token = self.new(identity=other)
         with server:
             self.run_tool("jobs", GRADFOLD_TOKEN=token, GRADFOLD_SERVER="%s:%d" % server.address)
-            self.run_tool("status", GRADFOLD_TOKEN=token, GRADFOLD_ADMIN="%s:%d" % server.admin)
+            self.run_tool("status", GRADFOLD_TOKEN=token, GRADFOLD_SERVER="%s:%d" % server.address)
 
     def test_only_a_different_secret_replaces_an_identity(self):
         folder = pathlib.Path(self.path("identity"))
@@ -196,17 +196,19 @@ class Tokens(Case):
             chain.write(last.read())
         server.command += ["--tls-cert", certificate, "--tls-key", key]
         with server:
-            admin = "https://%s:%d" % server.admin
+            address = "%s:%d" % server.address
             self.run_tool(
-                "status", GRADFOLD_ADMIN=admin, GRADFOLD_TOKEN=self.new(identity=server.identity)
+                "status", GRADFOLD_SERVER=address, GRADFOLD_TOKEN=self.new(identity=server.identity)
             )
-            logged = self.error("status", GRADFOLD_ADMIN=admin)
+            other, _ = make_certificate(self.folder, "other")
+            logged = self.error("status", GRADFOLD_SERVER=address, GRADFOLD_CA=other)
             self.assertIn("signed by 'authority', which is not known here", logged)
-            logged = self.error("status", GRADFOLD_ADMIN=admin, GRADFOLD_CA=ca)
+            logged = self.error("status", GRADFOLD_SERVER=address, GRADFOLD_CA=ca)
             self.assertIn("this server wants a token", logged)
             self.assertNotIn("start gradfoldd", logged)
 
     def test_pages_of_a_server_without_tls(self):
         with Server() as server:
-            logged = self.error("status", GRADFOLD_ADMIN="https://%s:%d" % server.admin)
+            address = "%s:%d" % server.address
+            logged = self.error("status", GRADFOLD_SERVER=address, GRADFOLD_TOKEN=self.new())
             self.assertIn("does not use TLS: the server was started with --insecure", logged)

@@ -188,7 +188,7 @@ class Status(Case):
     def test_the_server(self):
         told = self.json("status")["server"]
         self.assertEqual(
-            (told["metrics"]["ready"], told["address"]), (1, "%s:%d" % self.server.admin)
+            (told["metrics"]["ready"], told["address"]), (1, "%s:%d" % self.server.address)
         )
         self.assertGreater(told["metrics"]["memory_limit_bytes"], 1 << 20)
         text = self.output("status")
@@ -199,28 +199,22 @@ class Status(Case):
         self.error("describe", "nowhere")
         self.assertEqual(self.json("status")["server"]["replies"]["NOT_FOUND"], before + 1)
 
-    def test_a_url(self):
-        for end in ("", "/"):
-            self.output("status", "--admin", "http://%s:%d%s" % (*self.server.admin, end))
-
     def test_what_fails(self):
         logged = self.error("status", "nowhere")
         self.assertIn("NOT_FOUND", logged)
         logged = self.error("status", "a/../b c%?")
         self.assertIn("NOT_FOUND", logged)
-        logged = self.error("status", "--admin", NOBODY, status=UNREACHABLE)
-        self.assertIn("--admin or GRADFOLD_ADMIN", logged)
-        # The address for workers does not answer HTTP.
-        logged = self.error("status", "-a", "%s:%d" % self.server.address, "--timeout=2s")
-        self.assertIn("HTTP address", logged)
-        self.error("status", "-a", "http://[", status=USAGE)
+        logged = self.error("status", "--server", NOBODY, status=UNREACHABLE)
+        self.assertIn("--server or GRADFOLD_SERVER", logged)
+        for address in ("http://127.0.0.1:7433", "user@127.0.0.1:7433", "["):
+            self.error("status", "-s", address, status=USAGE)
 
     def test_a_proxy_is_not_asked(self):
         self.run_tool("status", http_proxy=f"http://{NOBODY}", status=DONE)
 
     def test_a_server_that_is_unresponsive(self):
         with unresponsive_server() as (_, address):
-            self.error("status", "-a", address, "--timeout=200ms", status=TIMEOUT)
+            self.error("status", "-s", address, "--timeout=200ms", status=TIMEOUT)
 
 
 class Top(Case):
@@ -287,7 +281,7 @@ class Top(Case):
 
     def test_ctrl_c_while_the_server_is_unresponsive(self):
         with unresponsive_server() as (listener, address):
-            process = Terminal(self, "top", "--timeout=1h", "--admin", address)
+            process = Terminal(self, "top", "--timeout=1h", "--server", address)
             with listener.accept()[0]:
                 process.type(b"\x03")
                 self.assertEqual(process.finish(), INTERRUPTED)
@@ -321,8 +315,8 @@ class Top(Case):
 
     def test_a_server_that_goes_and_comes(self):
         with Server() as other:
-            admin = "%s:%d" % other.admin
-            process = Terminal(self, "top", "--interval=50ms", "--admin", admin)
+            address = "%s:%d" % other.address
+            process = Terminal(self, "top", "--interval=50ms", "--server", address)
             process.expect("connections")
             other.terminate()
             other.finish()
@@ -331,8 +325,8 @@ class Top(Case):
             self.assertEqual(process.finish(), DONE)
 
     def test_a_server_that_is_away_is_no_screen(self):
-        process = Terminal(self, "top", "--admin", NOBODY)
+        process = Terminal(self, "top", "--server", NOBODY)
         self.assertEqual(process.finish(), UNREACHABLE)
         self.assertNotIn("\033", process.text)
-        self.assertIn("--admin or GRADFOLD_ADMIN", process.text)
-        self.error("top", "--admin", NOBODY, status=UNREACHABLE)
+        self.assertIn("--server or GRADFOLD_SERVER", process.text)
+        self.error("top", "--server", NOBODY, status=UNREACHABLE)

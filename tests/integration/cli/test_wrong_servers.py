@@ -141,9 +141,9 @@ class WrongServers(Case):
             self.output("ping", "-s", worker),
             self.output("jobs", "-s", worker),
             self.output("describe", "evil", "-s", worker),
-            self.output("status", "-a", admin),
-            self.output("top", "-a", admin),
-            self.error("status", "wrong", "-a", admin),
+            self.output("status", "-s", admin),
+            self.output("top", "-s", admin),
+            self.error("status", "wrong", "-s", admin),
         ]
         for text in logged:
             self.assertIn("?[2J", text)
@@ -175,11 +175,11 @@ class WrongServers(Case):
         self.assertEqual(offered, ["job"])
 
     def test_large_numbers_do_not_overflow(self):
-        logged = self.output("top", "-i", "50ms", "-a", self.serve(Counter))
+        logged = self.output("top", "-i", "50ms", "-s", self.serve(Counter))
         self.assertIn(f"{2**63 - 1},{-(2**63)}", logged)
 
     def test_an_http_answer_has_a_limit(self):
-        logged = self.error("status", "-a", self.serve(Talker), "--timeout", "10m")
+        logged = self.error("status", "-s", self.serve(Talker), "--timeout", "10m")
         self.assertIn("the answer is too long", logged)
 
     def test_a_long_answer_takes_little_memory(self):

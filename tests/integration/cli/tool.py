@@ -41,13 +41,11 @@ class Case(unittest.TestCase):
 
     def environment(self, **more):
         host, port = self.server.address
-        admin = "%s:%d" % self.server.admin
         clean = {k: v for k, v in os.environ.items() if not k.startswith("GRADFOLD")}
         return {
             **clean,
             "GRADFOLD_LIBRARY": os.environ["GRADFOLD_LIBRARY"],
             "GRADFOLD_SERVER": f"{host}:{port}",
-            "GRADFOLD_ADMIN": admin,
             "GRADFOLD_TIMEOUT": f"{int(SECONDS)}s",
             "TMPDIR": self.folder,
             **more,

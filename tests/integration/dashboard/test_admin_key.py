@@ -30,14 +30,18 @@ def test_only_the_admin_key_replaces_https_and_the_token_for_other_machines(tmp_
     assert said.split() == ["426", "404", "404", "200"]
 
 
-def test_the_tool_finds_the_key_among_the_variables_of_its_server(tmp_path):
+def test_the_admin_key_opens_nothing_on_the_port_for_workers(tmp_path):
     said = run_script(
         tmp_path,
         f"""
-        export GRADFOLDD_ADMIN_KEY={KEY}
-        gradfoldd --port-file ports 2>log &
+        GRADFOLDD_ADMIN_KEY={KEY} gradfoldd --listen 0.0.0.0:7433 --port-file ports 2>log &
         await test -e ports
-        gradfoldctl status
-        ! GRADFOLDD_ADMIN_KEY= gradfoldctl status""",
+        for path in /v1/jobs /{KEY}/v1/jobs; do
+            exec 3<>/dev/tcp/127.0.0.1/7433
+            env printf 'GET %s HTTP/1.0\\r\\n\\r\\n' $path >&3
+            read -r _ status _ <&3
+            echo $status
+        done
+        gradfoldctl status""",
     )
-    assert ": ready" in said and "http://HOST:PORT/KEY/" in said and KEY not in said
+    assert said.split()[:2] == ["426", "404"] and ": ready" in said

@@ -340,11 +340,11 @@ class Dashboard(unittest.TestCase):
     def test_one_dashboard_shows_all_servers(self):
         tool = os.path.join(os.path.dirname(binary()), "gradfoldctl")
         with Server() as other:
-            addresses = ",".join("{}:{}".format(*one.admin) for one in (self.server, other))
+            addresses = ",".join("{}:{}".format(*one.address) for one in (self.server, other))
             with gradfold.connect("{}:{}".format(*other.address)) as client:
                 push_rounds(client, "elsewhere", 2, 3)
             dashboard = subprocess.Popen(
-                [tool, "dashboard", "--port", "0", "--admin", addresses],
+                [tool, "dashboard", "--port", "0", "--server", addresses],
                 stdout=subprocess.PIPE,
                 text=True,
             )

@@ -37,8 +37,8 @@ class BadInput(ServerCase):
         for magic in (b"GFD2", b"gfd1", b"HTTP", b"\0\0\0\0", b"1DFG"):
             self.expect_broken(self.raw(PREFIX.pack(magic, 10, 0) + b"x" * 10), MALFORMED)
 
-    def test_an_http_request(self):
-        self.expect_broken(self.raw(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"), MALFORMED)
+    def test_a_different_protocol(self):
+        self.expect_broken(self.raw(b"SSH-2.0-OpenSSH_9.2\r\n"), MALFORMED)
 
     def test_an_empty_header(self):
         self.expect_broken(self.raw(PREFIX.pack(wire.MAGIC, 0, 0)), MALFORMED)

@@ -297,7 +297,6 @@ class Refusals(MemoryCase):
             timeout=wire.DEADLINE,
             env={
                 "GRADFOLD_SERVER": "%s:%d" % self.server.address,
-                "GRADFOLD_ADMIN": "%s:%d" % self.server.admin,
             },
         ).stdout
         self.assertRegex(status, rf"(?m)^large +1 +8\.0 MiB +{large / MIB:.1f} MiB ")

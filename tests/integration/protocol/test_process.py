@@ -306,7 +306,6 @@ class Listeners(unittest.TestCase):
             conn.close()
 
     def test_only_a_server_for_other_machines_makes_an_identity(self):
-        """Clients on this machine need none."""
         for address, options, made in (
             ("0.0.0.0:0", (), True),
             ("127.0.0.1:0", (), False),
@@ -318,7 +317,7 @@ class Listeners(unittest.TestCase):
             ):
                 self.assertEqual(os.path.exists(os.path.join(folder, "identity.pem")), made)
                 conn = wire.Connection(("127.0.0.1", server.address[1]))
-                self.assertEqual(conn.call("list_jobs").code, OK)
+                self.assertEqual(conn.call("list_jobs").code, wire.UNAUTHENTICATED if made else OK)
                 conn.close()
 
     def test_an_address_in_use_is_refused(self):

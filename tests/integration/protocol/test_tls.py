@@ -337,13 +337,6 @@ class Tls(unittest.TestCase):
         conn.send_raw(wire.frame(b"\x08\x01\x1a\xc0\x3e" + b"\x0a\x02\x12\x00" * 2000))
         self.assertEqual(conn.receive().code, wire.RESOURCE_EXHAUSTED)
 
-    def test_a_browser_is_told_where_it_is(self):
-        conn = self.plain()
-        conn.send_raw(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-        answer = conn.sock.recv(4096)
-        self.assertTrue(answer.startswith(b"HTTP/1.1 426 "), answer)
-        self.assertIn(b"--admin", answer)
-
     @pytest.mark.slow
     def test_clients_that_do_not_say_who_they_are_lose_their_connection(self):
         silent = [self.plain(), self.secure(greets=False)]

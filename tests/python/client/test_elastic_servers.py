@@ -122,8 +122,8 @@ class Cluster:
         return subprocess.run(command, capture_output=True, text=True, timeout=120)
 
     def status(self):
-        admin = ",".join(one.server.admin_address for one in self.machines)
-        return json.loads(self.control("status", "--json", "--admin", admin).stdout)["jobs"]
+        servers = ",".join(one.server.address for one in self.machines)
+        return json.loads(self.control("status", "--json", "--server", servers).stdout)["jobs"]
 
 
 SPREAD = [["", "checkpoint"], ["checkpoint", "means"], ["checkpoint", "means"]]

@@ -203,11 +203,9 @@ import os, numpy, pytest, gradfold
 USER = {USER_VARIABLES}
 
 @pytest.mark.parametrize("repetition", range(2))
-def test_with_the_fixture(gradfold_server, monkeypatch, repetition):
-    monkeypatch.undo()
+def test_with_the_fixture(gradfold_server, repetition):
     assert {{name: os.environ[name] for name in USER if name in os.environ}} == {{
         "GRADFOLD_SERVER": gradfold_server.address,
-        "GRADFOLD_ADMIN": gradfold_server.admin_address,
     }}
     with gradfold.connect() as client:
         assert client.jobs() == []
@@ -221,6 +219,34 @@ def test_afterwards():
     assert USER.items() <= os.environ.items()
 """
     run_pytest(tmp_path, tests, before="import gradfold, _gradfold_startup")
+
+
+def test_the_teardown_of_an_earlier_fixture_still_has_its_patches(tmp_path):
+    tests = f"""
+import os, pathlib, pytest
+USER = {USER_VARIABLES}
+
+@pytest.fixture(autouse=True)
+def scratch_directory(tmp_path, monkeypatch):
+    assert USER.items() <= os.environ.items()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GRADFOLD_CHECKPOINT_DIR", "scratch")
+    yield
+    assert pathlib.Path.cwd() == tmp_path
+    assert os.environ["GRADFOLD_CHECKPOINT_DIR"] == "scratch"
+    assert os.environ["GRADFOLD_SERVER"] in (USER["GRADFOLD_SERVER"], "changed")
+
+def test_with_the_fixture(gradfold_server):
+    assert "GRADFOLD_CHECKPOINT_DIR" not in os.environ
+
+def test_with_its_own_changes(gradfold_server, monkeypatch):
+    monkeypatch.setenv("GRADFOLD_SERVER", "changed")
+    monkeypatch.setenv("GRADFOLD_TOKEN", "wrong")
+
+def test_afterwards():
+    pass
+"""
+    run_pytest(tmp_path, tests)
 
 
 def test_the_plugin_imports_nothing_for_other_tests(tmp_path):

@@ -181,12 +181,12 @@ def test_a_signal_loses_no_step_and_publishes_nothing(start, tmp_path, number):
 def test_the_server_refuses_a_local_client_without_a_token(start, tmp_path):
     command = start("python", "-c", OWN_LOOP, GRADFOLDD_INSECURE="1")
     address = command.wait_for(r"started a server at (\S+),")[1]
-    admin = command.wait_for(r"status --admin (\S+)")[1]
+    assert command.wait_for(r"status --server (\S+)")[1] == address
     command.wait_for("done 2")
     with pytest.raises(gradfold.Unauthenticated, match="token"):
         gradfold.connect(address)
     (tmp_path / "stranger").mkdir()
-    for words in ["status", f"--admin={admin}"], ["export", f"--server={address}", "chat", "file"]:
+    for words in ["status", "-s", address], ["export", "-s", address, "chat", "file"]:
         for home in "stranger", "home":
             variables = network.environment(tmp_path / home)
             result = subprocess.run(["gradfoldctl", *words], cwd=tmp_path, env=variables)

@@ -54,7 +54,7 @@ static void start_server(struct fixture *f, char *folder, void **state)
 
 static void remove_folder(const char *folder)
 {
-    static const char *const names[] = {"/lock", "/log", "/tensors", ""};
+    static const char *const names[] = {"/history", "/lock", "/log", "/tensors", ""};
     for (size_t i = 0; i < sizeof names / sizeof *names; i++) {
         char path[64];
         snprintf(path, sizeof path, "%s%s", folder, names[i]);

@@ -77,7 +77,7 @@ static void expect_fatal(struct fixture *f, int code)
 static void wrong_magic_is_answered_and_ends_the_connection(void **state)
 {
     struct fixture *f = *state;
-    wire_write(&f->a, "GET / HTTP/1.1\r\nHost: x\r\n\r\n", 27);
+    wire_write(&f->a, "SSH-2.0-OpenSSH_9.2\r\n", 21);
     expect_fatal(f, CODE_MALFORMED);
 }
 

@@ -115,7 +115,7 @@ def _links_of_this_machine(job: str) -> list[Path]:
     return [link for link in links if link.name.startswith(prefix)]
 
 
-def add_link(directory: Path, job: str, admin_port: int) -> None:
+def add_link(directory: Path, job: str, port: int) -> None:
     """Also removes the links of this job's earlier servers. A failure costs only convenience."""
     links = state_home() / "gradfold" / "running"
     with contextlib.suppress(OSError):
@@ -124,7 +124,7 @@ def add_link(directory: Path, job: str, admin_port: int) -> None:
             port_files = link / PORT_FILE, link / _SERVER_LINK / PORT_FILE
             if link.readlink() == directory or not any(file.exists() for file in port_files):
                 link.unlink()
-        (links / f"{socket.gethostname()}@{job}@{admin_port}").symlink_to(directory)
+        (links / f"{socket.gethostname()}@{job}@{port}").symlink_to(directory)
 
 
 def find(job: str) -> Path:

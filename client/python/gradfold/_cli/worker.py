@@ -617,7 +617,7 @@ def _run_with_server(args: argparse.Namespace, given_secret: str | None) -> int:
     action = "started a server" if server.is_own else "using the running server"
     address = server.listen_address or server.local_address
     logger.info("%s at %s, which keeps the job in %s", action, address, directory.server_path)
-    logger.info("to see the progress: gradfoldctl status --admin %s", server.admin_address)
+    logger.info("to see the progress: gradfoldctl status --server %s", server.local_address)
     presence: Presence
     if server.listen_address:
         presence = _open_member(args, directory, server, given_secret is not None)

@@ -49,7 +49,6 @@ class JobServer:
         workers_address: The Unix socket, over which workers share memory with the server. Without
             one, `local_address`.
         listen_address: The address for other machines, with its port; or None.
-        admin_address: HOST:PORT for `gradfoldctl status`.
     """
 
     def __init__(
@@ -82,7 +81,7 @@ class JobServer:
                 )
             time.sleep(_POLL_SECONDS)
         if self._process:
-            job_directory.add_link(directory.path, job, addresses.split(self.admin_address)[1])
+            job_directory.add_link(directory.path, job, addresses.split(self.local_address)[1])
         else:
             self._check_running_server(given_secret, listen)
 
@@ -130,7 +129,7 @@ class JobServer:
             command = [
                 programs.find("gradfoldd"),
                 f"--listen={','.join(filter(None, [_ANY_LOCAL_PORT, listen]))}",
-                f"--admin={_ANY_LOCAL_PORT}",
+                "--admin=off",
                 f"--identity={self.identity}",
                 f"--state-dir={self._directory.server_path / 'state'}",
                 f"--port-file={self._port_file}",
@@ -140,7 +139,6 @@ class JobServer:
             ]
             if listen:
                 command.append("--member")
-                command.append("--admin-on-listen")  # other machines reach only that port
             with open(self.log, "wb") as log:
                 self._process = subprocess.Popen(
                     command,
@@ -163,7 +161,6 @@ class JobServer:
             self._client = Client(self.local_address, token=token, shared_memory=False)
         except (FileNotFoundError, errors.Unreachable, errors.Unauthenticated):
             return False
-        self.admin_address = dict(lines)["admin"]
         self.listen_address = others[0] if others else None
         socket_path = dict(lines).get("unix")
         self.workers_address = f"unix:{socket_path}" if socket_path else self.local_address
@@ -188,5 +185,5 @@ class JobServer:
 
 def _environment_for_server() -> dict[str, str]:
     """All servers of the job need the key that follows from its secret, and no other way in."""
-    others = ("GRADFOLDD_INSECURE", "GRADFOLDD_TLS_", "GRADFOLDD_ADMIN_KEY")
+    others = ("GRADFOLDD_INSECURE", "GRADFOLDD_TLS_")
     return {name: value for name, value in os.environ.items() if not name.startswith(others)}
