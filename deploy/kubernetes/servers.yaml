@@ -115,8 +115,6 @@ spec:
       ports:
         - port: workers
     - from:
-        - podSelector:
-            matchLabels: {app: gradfold}
         - namespaceSelector: {}
           podSelector:
             matchLabels: {app.kubernetes.io/name: prometheus}
