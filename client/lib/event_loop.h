@@ -51,6 +51,9 @@ struct driver {
     unsigned n_io_threads;
     unsigned yielding; /* I/O threads that wait for the end of event_loop_quiesce() */
 
+    /* The server sends heartbeats to an elastic worker also while it has no request. Unread, they
+     * would fill the socket in a very long micro-batch, and the server would close the connection. */
+    bool reads_while_idle;
     bool background_started;
     bool background_stop;
     pthread_t background;

@@ -5,6 +5,9 @@
  * the server sends a Heartbeat now and then. A client that receives nothing for longer connects
  * again.
  *
+ * An elastic worker also gets heartbeats while it computes. A proxy would otherwise close its idle
+ * connection, and the server would take the worker for lost. Other clients just connect again.
+ *
  * While the state directory is full, heartbeats say so, because replies may have to wait for it. */
 #include "net/connection.h"
 
@@ -19,16 +22,18 @@ uint32_t heartbeat_ms(const struct connection *c)
     return ms < HEARTBEAT_MS_MAX ? (uint32_t)ms : HEARTBEAT_MS_MAX;
 }
 
-/* Is there a request without an answer, or a part of a request? */
-static bool client_waits(struct connection *c)
+/* Is there a request without an answer, a part of a request, or an elastic worker? */
+static bool needs_heartbeats(struct connection *c)
 {
     if (c->reads_header || c->intake != INTAKE_NONE || c->body_left > 0 || c->input.n > 0 ||
         frame_reader_in_frame(&c->reader))
         return true;
     uv_mutex_lock(c->net->config.mutex);
-    bool waits = c->peer.n_pulls > 0 || c->peer.worker.status.is_waiting || !list_empty(&c->held);
+    const bool waits = c->peer.n_pulls > 0 || !list_empty(&c->held);
+    const bool is_worker =
+        c->peer.worker.elastic != NULL || c->peer.worker.presence.elastic != NULL;
     uv_mutex_unlock(c->net->config.mutex);
-    return waits || sender_held(&c->sender);
+    return waits || is_worker || sender_held(&c->sender);
 }
 
 /* The heartbeat is sent first, because the other responses may wait for a disk. */
@@ -55,6 +60,6 @@ void heartbeat_sweep(struct connection *c, uint64_t now_ms)
         return;
     c->silence = (struct pace){now_ms, c->sender.sent};
     bool free = sender_idle(&c->sender) || sender_held(&c->sender);
-    if (!moves && free && c->state == CONNECTION_OPEN && client_waits(c))
+    if (!moves && free && c->state == CONNECTION_OPEN && needs_heartbeats(c))
         heartbeat_send(c, now_ms);
 }
