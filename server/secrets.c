@@ -8,6 +8,7 @@
  *    server keeps it open, and reads its files through /proc/self/fd. */
 #include <errno.h>
 #include <fcntl.h>
+#include <openssl/crypto.h>
 #include <stdio.h>
 #include <string.h>
 #include <unistd.h>
@@ -63,6 +64,25 @@ static enum code make_identity(struct server *s, struct error *error)
 
 /* -- Changed files -- */
 
+/* The root token on the disk has the pin that tokens have got so far, also before a restart. */
+static void warn_of_new_pin(const struct server *s, const unsigned char pin[static PIN_BYTES])
+{
+    char path[IDENTITY_PATH_MAX + 32], text[TOKEN_TEXT_MAX];
+    struct token root;
+    snprintf(path, sizeof path, "%s/" ROOT_TOKEN_FILE, s->held_identity);
+    if (token_read(path, text, NULL) != CODE_OK)
+        return;
+    const enum code code = token_parse(text, &root, NULL);
+    if (code == CODE_OK && root.has_pin && memcmp(root.pin, pin, PIN_BYTES) != 0)
+        log_warn(s->log, LOG_GROUP_SERVER,
+                 "the certificate file ends with a different key, so existing tokens stop working "
+                 "unless the old key is still in it; make new tokens. They survive renewals if the "
+                 "file ends with the authority's root certificate",
+                 LOG_NONE);
+    OPENSSL_cleanse(text, sizeof text);
+    OPENSSL_cleanse(&root, sizeof root);
+}
+
 static void refresh_certificate(struct server *s)
 {
     unsigned char pin[PIN_BYTES];
@@ -80,6 +100,7 @@ static void refresh_certificate(struct server *s)
     }
     log_info(s->log, LOG_GROUP_SERVER, "new connections get the new certificate", LOG_NONE);
     credentials_pin(s->handshakes.credentials, pin);
+    warn_of_new_pin(s, pin);
     if (authenticator_set_pin(s->handshakes.authenticator, pin, &error) != CODE_OK)
         log_error(s->log, LOG_GROUP_SERVER, "new tokens will not match the new certificate",
                   LOG_TEXT("reason", name_folder(s, &error)));
@@ -148,6 +169,7 @@ enum code secrets_open(struct server *s, struct error *error)
     }
     unsigned char pin[PIN_BYTES];
     credentials_pin(s->handshakes.credentials, pin);
+    warn_of_new_pin(s, pin);
     s->handshakes.authenticator = authenticator_new(s->held_identity, pin, error);
     s->handshakes.local_needs_token = o->local_needs_token;
     s->handshakes.answered_places = (unsigned)o->answered_places;
