@@ -49,6 +49,7 @@ static void pin_link(struct loop_job *job, struct link *link, const char *name, 
 {
     pthread_mutex_lock(&job->client->lock);
     snprintf(link->address.ip, sizeof link->address.ip, "%s", ip);
+    link->address.last_route = ROUTE_UNKNOWN;
     snprintf(link->text, sizeof link->text, "%.230s[%s]", name, ip);
     link->is_refused = false;
     pthread_mutex_unlock(&job->client->lock);
@@ -165,6 +166,24 @@ void addresses_learn(struct loop_job *job, const Gradfold__V1__Member *member)
 
 /* -- Names -- */
 
+/* An IPv4 and an IPv6 address usually belong to one server. */
+static bool has_other_of_family(const struct addrinfo *list, const struct addrinfo *own)
+{
+    for (const struct addrinfo *at = list; at != NULL; at = at->ai_next)
+        if (at != own && at->ai_family == own->ai_family)
+            return true;
+    return false;
+}
+
+static void note_shared_name(struct loop_job *job, struct server_view *server, bool shares_name)
+{
+    pthread_mutex_lock(&job->client->lock);
+    server->control->address.shares_name = shares_name;
+    data_link_each (link, server)
+        (*link)->address.shares_name = shares_name;
+    pthread_mutex_unlock(&job->client->lock);
+}
+
 /* Marks the known addresses as listed. With `adds`, also adds the unknown ones. */
 static void list_addresses(struct loop_job *job, size_t name, const struct addrinfo *list,
                            bool adds)
@@ -173,11 +192,13 @@ static void list_addresses(struct loop_job *job, size_t name, const struct addri
         char ip[sizeof job->control->address.ip];
         if (getnameinfo(at->ai_addr, at->ai_addrlen, ip, sizeof ip, NULL, 0, NI_NUMERICHOST) != 0)
             continue;
-        struct server_view *known = server_at(job->servers, name, ip);
-        if (known != NULL)
-            known->is_listed = true;
-        else if (adds)
+        if (adds && server_at(job->servers, name, ip) == NULL)
             add_address(job, name, ip);
+        struct server_view *server = server_at(job->servers, name, ip);
+        if (server == NULL)
+            continue;
+        server->is_listed = true;
+        note_shared_name(job, server, has_other_of_family(list, at));
     }
 }
 

@@ -16,7 +16,9 @@ enum {
     TURN_MS_MAX = 250, /* a worker that was away for longer has not waited meanwhile */
     NO_RUN_INTERVAL_MS = 500,
     OUTAGE_LOG_MS = 3000, /* a restart of a server is over sooner */
-    WAIT_SLICE_MS = 125
+    WAIT_SLICE_MS = 125,
+    SPLITS_OF_BALANCER = 3, /* see note_split() */
+    SPLIT_MEMORY_MS = 5000
 };
 
 /* -- Requests ---------------------------------------------------------------------------------- */
@@ -299,6 +301,32 @@ static bool has_data_link_to_other_process(const struct loop_job *job,
     return false;
 }
 
+/* Two connections to the address have reached different servers. That happens once if the server is
+ * replaced, but again and again behind a load balancer. A balancer can also choose one server for
+ * all new connections by chance, so a new worker warns at the first time. A worker with a trained
+ * state only warns, because that state may be the only copy. */
+static void note_split(struct loop_job *job, struct server_view *server, uint64_t connection)
+{
+    const uint64_t now_ms = clock_now_ms();
+    gf_error fault;
+    if (connection == server->splits.connection) /* the link has not closed it yet */
+        return;
+    const bool is_repeated = now_ms < server->splits.last_ms + SPLIT_MEMORY_MS;
+    server->splits.count = is_repeated ? server->splits.count + 1 : 1;
+    server->splits.last_ms = now_ms;
+    server->splits.connection = connection;
+    const bool is_certain = server->splits.count >= SPLITS_OF_BALANCER;
+    const bool has_trained = job->has_state && job->position.step > 0;
+    report(&fault, GF_CONFLICT,
+           "connections to %.200s have reached different servers. A load balancer or another proxy "
+           "must not spread them: give each server its own address, and list all addresses",
+           server->control->text);
+    if (is_certain && !has_trained)
+        loop_fail_with(job, &fault);
+    else if ((is_certain || !has_trained) && loop_log_once(job, TOPIC_BALANCER))
+        loop_log(job, true, "%s", fault.message);
+}
+
 /* Returns true if tensors have moved to or from the server. */
 static bool measure_stalls(struct loop_job *job, struct server_view *server, uint32_t waited_ms)
 {
@@ -318,6 +346,7 @@ static bool measure_stalls(struct loop_job *job, struct server_view *server, uin
     server->data_stall_ms = data_waits ? server->data_stall_ms + waited_ms : 0;
     if (control.is_connected && has_data_link_to_other_process(job, server, control.process_id)) {
         /* The address leads to a different server now, but an old connection has survived. */
+        note_split(job, server, control.connection);
         call_disconnect(job->client, server->control);
         server_disconnect_data(job, server);
     }
@@ -387,6 +416,8 @@ static bool take_turn(struct loop_job *job, bool is_periodic)
                 return false;
         }
         has_moved |= measure_stalls(job, server, waited_ms);
+        if (server->splits.count >= SPLITS_OF_BALANCER && job->failure.code != GF_OK)
+            return false;
     }
     server_each (server, servers) {
         if (has_moved) /* on the worker's own slow link, one transfer can starve the others */

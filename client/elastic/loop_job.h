@@ -33,6 +33,7 @@ enum log_topic {
     TOPIC_DELETION = 1 << 16,
     TOPIC_NO_FILE = 1 << 17,
     TOPIC_REMEDIES = 1 << 18,
+    TOPIC_BALANCER = 1 << 19,
     /* These topics are logged again in the next outage. */
     TOPICS_OF_OUTAGE =
         TOPIC_NO_SERVER | TOPIC_REFUSED | TOPIC_NO_RUN | TOPIC_NO_STATE | TOPIC_LOST_JOB

@@ -79,6 +79,12 @@ struct server_view {
     uint64_t oldest_request; /* of the control link, in the last turn */
     uint64_t progress;       /* of the data link, in the last turn */
 
+    struct { /* the times that connections to this address have reached different servers */
+        unsigned count; /* in quick succession */
+        uint64_t last_ms;
+        uint64_t connection; /* link_activity.connection of the control link, at the last time */
+    } splits;
+
     uint64_t excluded_until_ms;
     uint32_t exclusion_ms; /* the length of the last exclusion */
     bool has_restarted;    /* since the worker's last step */

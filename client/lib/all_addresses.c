@@ -87,6 +87,7 @@ static gf_code link_endpoint(gf_client *all, gf_client *like, const struct endpo
     link->n_siblings =
         endpoints->n; /* errors name the server; without `siblings`, ids may repeat */
     snprintf(link->address.ip, sizeof link->address.ip, "%s", endpoint->ip);
+    link->address.shares_name = endpoint->ip[0] != '\0';
     if (endpoint->ip[0] != '\0')
         snprintf(link->text, sizeof link->text, "%.230s[%s]", like->links[endpoint->link].text,
                  endpoint->ip);

@@ -152,6 +152,7 @@ struct link_activity call_activity(gf_client *client, const struct link *link)
     if (server->server_id != 0)
         activity.process_id =
             (uint32_t)xxh3(&server->started_us, sizeof server->started_us, server->server_id) | 1;
+    activity.connection = link->epoch;
     activity.disk_id = server->server_id;
     activity.is_connected = link->state == LINK_READY;
     activity.shares_memory = link->shared;
@@ -170,10 +171,13 @@ struct link_activity call_activity(gf_client *client, const struct link *link)
 
 void call_fault(gf_client *client, const struct link *link, gf_error *error)
 {
+    gf_error connecting;
     pthread_mutex_lock(&client->lock);
     const char *stall_reason = link_stall_reason(link, clock_now_ms());
     if (link->state != LINK_READY && link->last_error.code != GF_OK)
         report(error, GF_CLIENT_UNREACHABLE, "%s", link->last_error.message);
+    else if (link->state == LINK_DIALLING && routes_explain(&link->routes, &connecting) != GF_OK)
+        report(error, connecting.code, "%.100s: %.400s", link->text, connecting.message);
     else if (stall_reason[0] != '\0')
         report(error, GF_UNAVAILABLE, "%s", stall_reason);
     else

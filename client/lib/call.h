@@ -41,6 +41,7 @@ struct link_activity {
     uint32_t disk_id;        /* like process_id, but stays with the server's state directory */
     bool is_connected;       /* to the server with that id */
     bool shares_memory;      /* with that server */
+    uint64_t connection;     /* changes with each new connection of the link */
     bool is_on_this_host;    /* the address is one of this host, which may be a tunnel */
     bool is_refused;         /* no program listens at the address */
     uint32_t round_trip_ms;  /* the shortest one of the last connection */

@@ -150,6 +150,7 @@ gf_code client_open_empty(const gf_client *like, gf_client **client, gf_error *e
         client_new(LINKS_MAX, &(gf_options){.call_timeout_ms = like->call_timeout_ms});
     if (made == NULL)
         return report(error, GF_CLIENT_SYSTEM, "no memory or file descriptor for a handle");
+    made->driver.reads_while_idle = true;
     const gf_code code = background_start(made, error);
     if (code == GF_OK)
         *client = made;
@@ -226,7 +227,7 @@ static gf_code client_meet(gf_client *client, uint32_t timeout_ms, gf_error *err
 static bool client_may_wait(gf_client *client)
 {
     link_each (link, client)
-        if (link->last_error.code == GF_OK || link->dial.host_is_missing)
+        if (link->last_error.code == GF_OK || link->routes.dial.host_is_missing)
             return true;
     return false;
 }

@@ -12,13 +12,21 @@
 #include "link/report.h"
 #include "link/resolve.h"
 
+enum {
+    LAST_ADDRESS_MS = 10 * 1000, /* time for a look-up, and for an address to accept */
+    NEXT_ADDRESS_MS = 1000       /* time for an address to accept if the host has another one */
+};
+
 /* Connects to the next address that does not fail at once. failure: the errno of the previous
  * address. */
-static enum dial_progress dial_next(struct dial *dial, int failure, gf_error *error)
+static enum dial_progress dial_next(struct dial *dial, int failure, uint64_t now_ms,
+                                    gf_error *error)
 {
     while (dial->next != NULL) {
         const struct addrinfo *at = dial->next;
         dial->next = at->ai_next;
+        dial->deadline_ms = now_ms + (dial->next != NULL ? NEXT_ADDRESS_MS : LAST_ADDRESS_MS);
+        dial->is_loopback |= address_is_loopback(at->ai_addr);
         dial->stream = stream_of(&transport_tcp, -1);
         failure = transport_tcp.connect(&dial->stream, at->ai_addr, at->ai_addrlen);
         if (failure == 0)
@@ -30,18 +38,19 @@ static enum dial_progress dial_next(struct dial *dial, int failure, gf_error *er
     return DIAL_FAILED;
 }
 
-static enum dial_progress dial_resolved(struct dial *dial, gf_error *error)
+static enum dial_progress dial_resolved(struct dial *dial, uint64_t now_ms, gf_error *error)
 {
     dial->next = dial->addresses = resolve_finish(dial->resolve, error);
     dial->resolve = NULL;
     dial->host_is_missing = dial->addresses == NULL;
-    return dial->addresses != NULL ? dial_next(dial, 0, error) : DIAL_FAILED;
+    return dial->addresses != NULL ? dial_next(dial, 0, now_ms, error) : DIAL_FAILED;
 }
 
-enum dial_progress dial_begin(struct dial *dial, const struct address *address,
+enum dial_progress dial_begin(struct dial *dial, const struct address *address, uint64_t now_ms,
                               struct stream *stream, gf_error *error)
 {
     if (address->path[0] != '\0') {
+        dial->is_loopback = true;
         int failure = dial_unix(address->path, stream);
         if (failure == 0)
             return DIAL_CONNECTED;
@@ -49,21 +58,22 @@ enum dial_progress dial_begin(struct dial *dial, const struct address *address,
         dial_unix_failed(address->path, failure, GF_CLIENT_UNREACHABLE, error);
         return DIAL_FAILED;
     }
+    dial->deadline_ms = now_ms + LAST_ADDRESS_MS;
     dial->resolve = resolve_start(address);
     if (dial->resolve == NULL) {
         report(error, GF_CLIENT_SYSTEM, "cannot look up the host: there is no memory or thread");
         return DIAL_FAILED;
     }
-    return resolve_fd(dial->resolve) < 0 ? dial_resolved(dial, error) : DIAL_WAITS;
+    return resolve_fd(dial->resolve) < 0 ? dial_resolved(dial, now_ms, error) : DIAL_WAITS;
 }
 
-enum dial_progress dial_continue(struct dial *dial, bool timed_out, struct stream *stream,
-                                 gf_error *error)
+enum dial_progress dial_continue(struct dial *dial, bool timed_out, uint64_t now_ms,
+                                 struct stream *stream, gf_error *error)
 {
     int failure = timed_out ? ETIMEDOUT : 0;
     socklen_t size = sizeof failure;
     if (dial->resolve != NULL && !timed_out)
-        return dial_resolved(dial, error);
+        return dial_resolved(dial, now_ms, error);
     if (dial->resolve != NULL) {
         dial->host_is_missing = true;
         report(error, GF_CLIENT_UNREACHABLE, "cannot look up the host in time");
@@ -77,7 +87,17 @@ enum dial_progress dial_continue(struct dial *dial, bool timed_out, struct strea
         return DIAL_CONNECTED;
     }
     transport_tcp.close(&dial->stream);
-    return dial_next(dial, failure, error);
+    return dial_next(dial, failure, now_ms, error);
+}
+
+enum dial_progress dial_check(struct dial *dial, uint64_t now_ms, struct stream *stream,
+                              gf_error *error)
+{
+    struct pollfd interest = dial_interest(dial);
+    const bool is_ready = poll(&interest, 1, 0) > 0;
+    if (!is_ready && now_ms < dial->deadline_ms)
+        return DIAL_WAITS;
+    return dial_continue(dial, !is_ready, now_ms, stream, error);
 }
 
 struct pollfd dial_interest(const struct dial *dial)

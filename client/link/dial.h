@@ -12,7 +12,7 @@
 #include "proto/transport.h"
 
 enum dial_progress {
-    DIAL_WAITS, /* call dial_continue() when dial_interest() is ready, or after a timeout */
+    DIAL_WAITS, /* call dial_continue() when dial_interest() is ready, or at deadline_ms */
     DIAL_CONNECTED,
     DIAL_FAILED
 };
@@ -22,6 +22,8 @@ struct dial {
     struct addrinfo *addresses; /* the result of the look-up; NULL: none yet */
     struct addrinfo *next;      /* the address to try next; NULL: none is left */
     struct stream stream;       /* the socket of the current attempt to connect */
+    uint64_t deadline_ms;       /* when the look-up, or the attempt at one address, times out */
+    bool is_loopback;           /* the address is one of loopback, or a Unix socket */
     /* The last attempt has found no address for the name, or no host at the address. dial_end()
      * keeps this field. */
     bool host_is_missing;
@@ -29,12 +31,16 @@ struct dial {
 };
 
 /* If the connection succeeds, it is moved to *stream. DIAL_FAILED: `error` has the reason. */
-enum dial_progress dial_begin(struct dial *dial, const struct address *address,
+enum dial_progress dial_begin(struct dial *dial, const struct address *address, uint64_t now_ms,
                               struct stream *stream, gf_error *error);
 
 /* Continues when dial_interest() is ready. timed_out: the time of this attempt is over. */
-enum dial_progress dial_continue(struct dial *dial, bool timed_out, struct stream *stream,
-                                 gf_error *error);
+enum dial_progress dial_continue(struct dial *dial, bool timed_out, uint64_t now_ms,
+                                 struct stream *stream, gf_error *error);
+
+/* Like dial_continue(), for a caller that has not polled dial_interest(). */
+enum dial_progress dial_check(struct dial *dial, uint64_t now_ms, struct stream *stream,
+                              gf_error *error);
 
 struct pollfd dial_interest(const struct dial *dial);
 

@@ -80,7 +80,7 @@ static bool wants_lossless(const struct link *link)
 {
     if (link->lossless == LINK_LOSSLESS_OFF || link->address.path[0] != '\0' || link->tcp.fd >= 0)
         return false;
-    return link->lossless != LINK_LOSSLESS_REMOTE || !dial_is_local(link->stream.fd);
+    return link->lossless != LINK_LOSSLESS_REMOTE || !link_is_local(link);
 }
 
 static gf_code hello_make(struct link *link, uint32_t timeout_ms, bool offers_lossless,

@@ -29,6 +29,8 @@ uint64_t keep_alive_due_ms(const struct link *link)
 {
     if (!link->keeps_alive || link->state != LINK_READY || link->keep_alive != NULL)
         return NEVER;
+    if (!link->has_carried_tensors)
+        return NEVER;
     if (!list_empty(&link->queue) || !awaits_only_pulls(link))
         return NEVER;
     return link->sent_ms + INTERVAL_MS;

@@ -6,7 +6,10 @@
  *
  * So a link with `keeps_alive` sends the request KeepAlive when it has been silent for 150 ms. The
  * answer does the same for the server's direction. These requests are no progress, and the link
- * never connects because of them. */
+ * never connects because of them.
+ *
+ * A connection sends none before it has carried a tensor. Until then it has no window to keep, and
+ * one lost KeepAlive would end its first slow start. */
 #pragma once
 
 #include "link/link.h"

@@ -10,6 +10,7 @@
 #include <unistd.h>
 
 #include "link/clock.h"
+#include "link/http_proxy.h"
 #include "link/keep_alive.h"
 #include "link/receive.h"
 #include "link/report.h"
@@ -18,8 +19,7 @@
 #include "tls/trust.h"
 
 enum {
-    ATTEMPT_MS = 10 * 1000, /* time for an address to accept, and for the server to answer Hello */
-    NEXT_ADDRESS_MS = 1000, /* time for an address to accept if the host has another one */
+    ATTEMPT_MS = 10 * 1000, /* time for the TLS handshake, and for the server to answer Hello */
     UNIX_ATTEMPT_MS = 1000, /* time for the Unix socket to answer Hello, while TCP waits */
     HEADER_BYTES_MAX = 16 * 1024 * 1024,
     RETRY_MIN_MS = 20,
@@ -37,6 +37,14 @@ static enum link_lossless lossless_setting(void)
     return strcmp(text, "tunnel") == 0 ? LINK_LOSSLESS_TUNNEL : LINK_LOSSLESS_REMOTE;
 }
 
+/* Only TLS may pass through a proxy. The ranks of a private server reach each other directly. */
+static const char *proxy_setting(const struct link_options *options)
+{
+    if (options->insecure || options->private_server)
+        return NULL;
+    return http_proxy_of_environment();
+}
+
 bool link_init(struct link *link, const struct address *address, const char *text,
                const struct link_options *options)
 {
@@ -51,7 +59,6 @@ bool link_init(struct link *link, const struct address *address, const char *tex
                           .no_shared_memory = options->no_shared_memory,
                           .private_pid = options->private_server ? getpid() : 0,
                           .lossless = lossless_setting(),
-                          .dial.stream = stream_of(&transport_tcp, -1),
                           .stream = stream_of(&transport_tcp, -1),
                           .tcp = stream_of(&transport_tcp, -1),
                           .timer_ms = NEVER};
@@ -69,7 +76,8 @@ bool link_init(struct link *link, const struct address *address, const char *tex
     if (options->token != NULL) /* A token that was read from a file ends with a newline. */
         link->token = strndup(options->token, strcspn(options->token, "\r\n"));
     link->token_file = options->token_file != NULL ? strdup(options->token_file) : NULL;
-    return link->in != NULL && (options->name == NULL || link->name != NULL) &&
+    const bool has_routes = routes_init(&link->routes, proxy_setting(options));
+    return has_routes && link->in != NULL && (options->name == NULL || link->name != NULL) &&
            (options->token == NULL || link->token != NULL) &&
            (options->token_file == NULL || link->token_file != NULL);
 }
@@ -84,12 +92,13 @@ static void link_reset(struct link *link)
 {
     stream_end(&link->stream);
     stream_end(&link->tcp);
-    dial_end(&link->dial);
+    routes_end(&link->routes);
     request_free(link->greeting);
     link->greeting = NULL;
     link->epoch++;
     link->fate = LINK_CONTINUES;
     link->shared = link->send_blocked = link->proven = link->dial_ready = false;
+    link->has_carried_tensors = false;
     link->hold_ms = link->waiting_since_ms = 0;
     receive_reset(link);
 }
@@ -100,6 +109,7 @@ void link_free(struct link *link)
     if (link->private_pid == getpid() && link->stream.fd >= 0)
         shutdown(link->stream.fd, SHUT_RDWR);
     link_reset(link);
+    routes_free(&link->routes);
     compressor_free(&link->compressor);
     trust_free(link->trust);
     frame_reader_free(&link->reader);
@@ -138,7 +148,8 @@ static void link_lose(struct link *link, uint64_t now_ms)
     trace(link, "%s: %s", link->state == LINK_READY ? "connection lost" : "cannot connect",
           link->fate == LINK_BROKE ? link->reason.message : "the client closes the connection");
     if (link->fate == LINK_BROKE) {
-        bool no_answer = link->state == LINK_GREETING && link->reason.code == GF_CLIENT_UNREACHABLE;
+        const bool was_accepted = link->state == LINK_SECURING || link->state == LINK_GREETING;
+        const bool no_answer = was_accepted && link->reason.code == GF_CLIENT_UNREACHABLE;
         report(&link->last_error, link->reason.code, "%s: %s%s", link->text, link->reason.message,
                no_answer ? LINK_PORT_ADVICE : "");
         pause_ms = backoff_next_ms(&link->backoff);
@@ -174,7 +185,7 @@ static bool link_change_to_unix(struct link *link, uint64_t now_ms)
     link->locked_out = false;
     if (link->no_shared_memory || link->address.path[0] != '\0' || link->tcp.fd >= 0 ||
         link->server.unix_path[0] == '\0' || link->server.proof[0] == '\0' ||
-        link->server.ticket[0] == '\0' || !dial_is_local(link->stream.fd))
+        link->server.ticket[0] == '\0' || !link_is_local(link))
         return false;
     failure = dial_unix(link->server.unix_path, &stream);
     link->locked_out = failure == EACCES;
@@ -233,7 +244,8 @@ static void link_greeting_ends(struct link *link, uint64_t now_ms)
     request_free(link->greeting);
     link->greeting = NULL;
     link->server = answer;
-    link->is_on_this_host = link->shared || dial_is_local(link->stream.fd);
+    link->address.last_route = link->routes.is_through_proxy ? ROUTE_PROXY : ROUTE_DIRECT;
+    link->is_on_this_host = link->shared || link_is_local(link);
     if ((answer.lossless && !link_begin_sections(link)) || link_change_to_unix(link, now_ms))
         return;
     trace(link, "connected to gradfoldd %s, %s shared memory, %s TLS", answer.version,
@@ -260,9 +272,12 @@ static void link_secure(struct link *link, uint64_t now_ms)
             link_drop(link);
             return;
         }
-        /* A program without TLS is not the server that has answered here before. */
-        if (final && (result != -EPROTONOSUPPORT || link->server.server_id == 0))
-            requests_fail(link, false, &error);
+        /* Where the server has answered before, a proxy may answer for it during a restart. */
+        if (final && link->server.server_id == 0) {
+            gf_error refusal;
+            report(&refusal, error.code, "%.100s: %.400s", link->text, error.message);
+            requests_fail(link, false, &refusal);
+        }
         link_broke(link, &error);
     }
 }
@@ -271,10 +286,11 @@ static void link_dialled(struct link *link, enum dial_progress progress, const g
                          uint64_t now_ms)
 {
     link->state = LINK_DIALLING;
-    link->timer_ms = now_ms + (link->dial.next != NULL ? NEXT_ADDRESS_MS : ATTEMPT_MS);
+    link->timer_ms =
+        progress == DIAL_WAITS ? routes_due_ms(&link->routes, now_ms) : now_ms + ATTEMPT_MS;
     if (progress != DIAL_WAITS)
-        link->is_refused = progress == DIAL_FAILED && link->dial.is_refused;
-    if (progress == DIAL_FAILED && link->dial.is_refused && link->private_pid != 0) {
+        link->is_refused = progress == DIAL_FAILED && link->routes.dial.is_refused;
+    if (progress == DIAL_FAILED && link->routes.dial.is_refused && link->private_pid != 0) {
         gf_error ended;
         report(&ended, GF_CLIENT_UNREACHABLE, "the private server '%s' is not running", link->text);
         requests_fail(link, false, &ended);
@@ -284,6 +300,8 @@ static void link_dialled(struct link *link, enum dial_progress progress, const g
     if (progress != DIAL_CONNECTED)
         return;
     link->shared = link->address.path[0] != '\0' && !link->no_shared_memory;
+    if (link->routes.is_through_proxy)
+        trace(link, "the connection leads through the proxy of https_proxy");
     gf_error unsafe;
     if (secure_begin(link, &unsafe) != GF_OK)
         link_broke(link, &unsafe);
@@ -291,6 +309,14 @@ static void link_dialled(struct link *link, enum dial_progress progress, const g
         link_secure(link, now_ms);
     else
         link_greet(link, now_ms, ATTEMPT_MS);
+}
+
+static void link_dial_on(struct link *link, bool is_ready, uint64_t now_ms)
+{
+    gf_error error;
+    const enum dial_progress progress =
+        routes_continue(&link->routes, &link->address, is_ready, now_ms, &link->stream, &error);
+    link_dialled(link, progress, &error, now_ms);
 }
 
 /* -- A connection that delivers nothing -------------------------------------------------------- */
@@ -340,7 +366,7 @@ static void link_timer(struct link *link, uint64_t now_ms)
         link->state = LINK_NONE;
         link->timer_ms = NEVER;
     } else if (link->state == LINK_DIALLING) {
-        link_dialled(link, dial_continue(&link->dial, true, &link->stream, &error), &error, now_ms);
+        link_dial_on(link, false, now_ms);
     } else {
         report(&error, GF_CLIENT_UNREACHABLE, "the server does not answer the greeting");
         link_broke(link, &error);
@@ -361,8 +387,7 @@ void link_tick(struct link *link, uint64_t now_ms)
         link_secure(link, now_ms);
     } else if (link->dial_ready) {
         link->dial_ready = false;
-        link_dialled(link, dial_continue(&link->dial, false, &link->stream, &error), &error,
-                     now_ms);
+        link_dial_on(link, true, now_ms);
     } else if (link->timer_ms <= now_ms) {
         link_timer(link, now_ms);
     }
@@ -371,9 +396,11 @@ void link_tick(struct link *link, uint64_t now_ms)
     keep_alive_tick(link, now_ms);
     if (link->waiting_since_ms == 0 && link_expects(link))
         link->waiting_since_ms = now_ms;
-    if (link->state == LINK_NONE && link_busy(link))
-        link_dialled(link, dial_begin(&link->dial, &link->address, &link->stream, &error), &error,
-                     now_ms);
+    if (link->state == LINK_NONE && link_busy(link)) {
+        const enum dial_progress progress =
+            routes_begin(&link->routes, &link->address, now_ms, &link->stream, &error);
+        link_dialled(link, progress, &error, now_ms);
+    }
 }
 
 bool link_busy(const struct link *link)
@@ -406,7 +433,7 @@ uint64_t link_due_ms(const struct link *link)
 struct pollfd link_interest(const struct link *link)
 {
     if (link->state == LINK_DIALLING)
-        return dial_interest(&link->dial);
+        return routes_interest(&link->routes);
     bool writes = link->send_blocked || link->stream.unsent > 0;
     return (struct pollfd){.fd = link->stream.fd, .events = writes ? POLLIN | POLLOUT : POLLIN};
 }

@@ -25,7 +25,7 @@
  *   - The address leads to a different server of the list, as when containers have swapped their
  *     addresses. That counts as no connection.
  *   - A different program answers where the server has answered before, such as a proxy with
- *     HTTP 503. That counts as no connection, too.
+ *     HTTP 503 or with its own certificate. That counts as no connection, too.
  *   - The server answers UNAVAILABLE. The request goes back to the queue, and sending pauses.
  *   - A server on this host names its Unix socket. The link greets it there too, with the ticket
  *     that it got over TCP, and keeps TCP open until the answer has the right proof. If anything
@@ -41,13 +41,14 @@
 #include "base/arena.h"
 #include "link/address.h"
 #include "link/backoff.h"
-#include "link/dial.h"
 #include "link/hello.h"
 #include "link/request.h"
+#include "link/routes.h"
 #include "link/view_pin.h"
 #include "lossless/sections.h"
 #include "proto/frame.h"
 #include "proto/transport.h"
+#include "tls/advice.h"
 
 enum link_state {
     LINK_NONE,
@@ -96,7 +97,7 @@ struct link {
     /* The connection. */
     enum link_state state;
     uint64_t epoch; /* number of the connection; buffers and pins belong to one epoch */
-    struct dial dial;
+    struct routes routes;
     struct stream stream;
     struct compressor compressor;
     /* The TCP connection, kept open while the server's Unix socket is tried. */
@@ -129,6 +130,7 @@ struct link {
     uint32_t round_trip_ms;     /* the shortest one of this connection */
     uint64_t sent_ms;           /* when the connection last sent bytes */
     bool keeps_alive;           /* see link/keep_alive.h */
+    bool has_carried_tensors;   /* this connection has sent or received a body */
     struct request *keep_alive; /* the KeepAlive request that has not ended; NULL: none */
 
     /* Pending events for link_tick(). */
@@ -211,8 +213,15 @@ static inline bool link_greeted(const struct link *link)
     return link->greeting != NULL && link->greeting->state == REQUEST_DONE;
 }
 
+/* Does the connection lead to this host? A proxy on this host says nothing about the server. */
+static inline bool link_is_local(const struct link *link)
+{
+    return !link->routes.is_through_proxy && dial_is_local(link->stream.fd);
+}
+
 /* Added to errors that another program than gradfoldd can cause. */
-#define LINK_PORT_ADVICE ". Is this the server's port for workers? The default is 7433"
+#define LINK_PORT_ADVICE \
+    ". Is this the server's port for workers? The default is 7433. " PROXY_ADVICE
 
 /* -- Reading and writing ----------------------------------------------------------------------- */
 

@@ -27,6 +27,7 @@ static void receive_count(struct link *link, uint64_t n)
     struct request *request = link->body.request;
     gf_error ok;
     link->body.left -= n;
+    link->has_carried_tensors = true;
     if (request == NULL)
         return;
     iov_advance(request->into, request->n_into, &link->body.at, n);

@@ -140,7 +140,9 @@ const char *link_stall_reason(const struct link *link, uint64_t now_ms)
 
 static void request_expire(struct link *link, struct request *request, uint64_t now_ms)
 {
-    const gf_error *last_error = &link->last_error;
+    gf_error connecting;
+    routes_explain(&link->routes, &connecting);
+    const gf_error *last_error = link->last_error.code != GF_OK ? &link->last_error : &connecting;
     const char *progress = request->state == REQUEST_SENDING    ? "sent only in part"
                            : request->state == REQUEST_AWAITING ? "no answer"
                            : link->state == LINK_READY          ? "not sent"
@@ -156,7 +158,7 @@ static void request_expire(struct link *link, struct request *request, uint64_t 
     if (request->answered)
         outcome = request->outcome;
     else
-        report(&outcome, GF_DEADLINE_EXCEEDED, "%s: %s within %" PRIu64 " ms%s%.300s%s", failure,
+        report(&outcome, GF_DEADLINE_EXCEEDED, "%s: %s within %" PRIu64 " ms%s%.400s%s", failure,
                progress, now_ms - request->begun_ms, reason[0] != '\0' ? " (" : "", reason,
                reason[0] != '\0' ? ")" : "");
     request_done(request, &outcome);

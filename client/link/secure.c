@@ -64,7 +64,9 @@ gf_code secure_begin(struct link *link, gf_error *error)
     /* Fails if the server has closed the connection already. */
     if (getpeername(link->stream.fd, (struct sockaddr *)&peer, &(socklen_t){sizeof peer}) != 0)
         return report(error, GF_CLIENT_UNREACHABLE, "%s", strerror(errno));
-    if (link->trust == NULL && address_is_loopback((struct sockaddr *)&peer))
+    const bool is_server_on_loopback =
+        !link->routes.is_through_proxy && address_is_loopback((struct sockaddr *)&peer);
+    if (link->trust == NULL && is_server_on_loopback)
         return GF_OK;
     if (link->trust == NULL) {
         link->trust = trust_new(&(struct trust_options){.pin = NULL}, &reason);
@@ -87,9 +89,9 @@ int secure_continue(struct link *link, bool *final, gf_error *error)
     const struct error *reason = trust_reason(link->trust);
     *final = reason != NULL || result == -EPROTONOSUPPORT;
     if (reason != NULL)
-        report(error, (gf_code)reason->code, "%s: %s", link->text, reason->message);
+        report(error, (gf_code)reason->code, "%s", reason->message);
     else if (result == -EPROTONOSUPPORT)
-        report(error, GF_UNAUTHENTICATED, "%s " TLS_IS_MISSING, link->text);
+        report(error, GF_UNAUTHENTICATED, "this address " TLS_IS_MISSING);
     else
         report(error, GF_CLIENT_UNREACHABLE, "%s", failure.message);
     return result;

@@ -1,7 +1,7 @@
 /* TLS between the client and a server on another machine.
  *
  * A connection is plain in three cases only: over a Unix socket, to this machine without a token or
- * an authority, and if the user has chosen `insecure`. */
+ * an authority, and if the user has chosen `insecure`. None of them uses an HTTP proxy. */
 #pragma once
 
 #include "gradfold/types.h"
@@ -20,6 +20,5 @@ bool secure_reload_token(struct link *link);
 gf_code secure_begin(struct link *link, gf_error *error);
 
 /* Continues the handshake. Returns 0 when it is complete, -EAGAIN if it has to wait for the server,
- * or another negative errno. *final: the server is not the right one, so there is no point in
- * trying again. */
+ * or another negative errno. *final: the peer is not the right server. */
 int secure_continue(struct link *link, bool *final, gf_error *error);

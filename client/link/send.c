@@ -134,6 +134,7 @@ static uint64_t send_count(struct link *link, const struct link_io *io, struct r
     trace_request(request, "sent%s, %" PRIu64 " bytes", request->sendings > 0 ? " again" : "",
                   request->sent_bytes);
     request->state = REQUEST_AWAITING;
+    link->has_carried_tensors |= request->body_bytes > 0;
     /* Round trips are measured from before the write. A time taken after it would make them seem
      * too short if the thread was preempted in between. */
     request->sent_ms = io->begun_ms;

@@ -18,7 +18,7 @@
 #include <unistd.h>
 
 #include "base/folders.h"
-#include "tls/trust.h"
+#include "tls/advice.h"
 
 enum {
     PATH_ROOM = 1100,

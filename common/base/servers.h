@@ -1,6 +1,7 @@
 /* Addresses and lists of servers as a user writes them, and which server has a job. */
 #pragma once
 
+#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
@@ -14,8 +15,14 @@ enum {
 struct address {
     char host[256];
     char port[6];
-    char ip[64];    /* the one address of `host` to connect to; "": any of them */
-    char path[108]; /* the path of a Unix socket; "": host and port are used */
+    char ip[64];      /* the one address of `host` to connect to; "": any of them */
+    char path[108];   /* the path of a Unix socket; "": host and port are used */
+    bool shares_name; /* `host` stands for several servers, so only `ip` identifies this one */
+    enum route {
+        ROUTE_UNKNOWN,
+        ROUTE_DIRECT,
+        ROUTE_PROXY
+    } last_route; /* see client/link/routes.h */
 };
 
 /* Reads "host:port", "1.2.3.4:port", "[::1]:port" or "unix:/path". The default port is 7433.

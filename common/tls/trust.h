@@ -11,6 +11,7 @@
 #include "base/error.h"
 #include "base/must.h"
 #include "proto/transport.h"
+#include "tls/advice.h"
 
 struct trust_options {
     const unsigned char *pin; /* PIN_BYTES; NULL: none */
@@ -20,16 +21,6 @@ struct trust_options {
 };
 
 struct trust;
-
-/* The message for a client without a token. Both the client and the server use it. */
-#define TOKEN_IS_MISSING                                                                           \
-    "this server wants a token; on its machine, run 'gradfoldctl token new --job NAME', then set " \
-    "GRADFOLD_TOKEN here"
-
-/* For clients with a token, or on another machine than the server. It stands behind an address. */
-#define TLS_IS_MISSING                                                               \
-    "does not use TLS: the server was started with --insecure, or only for its own " \
-    "machine; set GRADFOLD_INSECURE=1 if everybody on that network is trusted"
 
 /* Copies the options and reads the files. Returns NULL on failure. */
 MUST_USE struct trust *trust_new(const struct trust_options *options, struct error *error);

@@ -31,6 +31,7 @@
 #include <string.h>
 
 #include "net/connection.h"
+#include "tls/advice.h"
 #include "tls/channel.h"
 #include "tls/credentials.h"
 
@@ -277,6 +278,9 @@ enum code handshake_check(struct connection *c, const Gradfold__V1__Request *mes
         return CODE_OK;
     if (is_private && !greets)
         return error_set(error, CODE_UNAUTHENTICATED, "the first request must be Hello");
+    if (!is_private && greets && message->hello->token != NULL)
+        return error_set(error, CODE_UNAUTHENTICATED,
+                         "the token has reached the server without TLS. " PROXY_ADVICE);
     enum code code = authorize_hello(c, is_private ? message->hello->token : NULL, error);
     if (code != CODE_OK)
         return code;

@@ -6,6 +6,7 @@ for the next start and for `gradfold join-command`, and tells the user who comes
 
 import dataclasses
 import logging
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -301,6 +302,15 @@ class Member(Presence):
         facts = []
         if silent:
             facts.append(f"no machine answers at {', '.join(silent[:SHOWN_ADDRESSES])}")
+        if silent and (os.environ.get("https_proxy") or os.environ.get("HTTPS_PROXY")):
+            facts.append(
+                f"`gradfoldctl ping --server {silent[0]}` shows what the proxy of https_proxy says"
+            )
+        if self.record.address in silent:
+            facts.append(
+                f"{self.record.address} is also this machine's own address, so if it is meant to "
+                "be another machine's, that machine needs --public-address"
+            )
         if status.refusal[0] != b"\0":
             facts.append(to_str(status.refusal))
         if present:
@@ -310,8 +320,8 @@ class Member(Presence):
     def _advice(self, status: CData, missed: list[str]) -> str:
         if status.is_join_command_new or not status.run:
             advice = (
-                "Check that the ports of the join command are open, and that its job has not "
-                "ended or been replaced"
+                "Check that the ports of the join command are open, that any proxy in between "
+                "passes TLS through, and that its job has not ended or been replaced"
             )
             if status.run:
                 advice += (
