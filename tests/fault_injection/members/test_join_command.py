@@ -141,3 +141,11 @@ def test_a_machine_without_an_address_prints_no_join_command(cluster):
     assert "GRADFOLD_SERVER" not in first.train().output()
     answer = first.shell(f"! gradfold join-command --job {JOB} --show-secret 2>&1")
     assert "cannot print a join command" in answer
+
+
+def test_a_private_address_that_both_machines_have_is_explained(cluster):
+    """As with two containers on different hosts, which are both 172.17.0.2."""
+    machine = cluster.add()
+    join_command = [f"GRADFOLD_SERVER={machine.endpoint}", f"GRADFOLD_SECRET={'5' * 32}"]
+    machine.run([*join_command, *cluster.first_command()])
+    machine.wait_for(f"{WAITS}.*also this machine's own address.*--public-address")

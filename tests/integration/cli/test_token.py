@@ -211,4 +211,4 @@ class Tokens(Case):
         with Server() as server:
             address = "%s:%d" % server.address
             logged = self.error("status", GRADFOLD_SERVER=address, GRADFOLD_TOKEN=self.new())
-            self.assertIn("does not use TLS: the server was started with --insecure", logged)
+            self.assertIn("answers without TLS. If a proxy is in between", logged)

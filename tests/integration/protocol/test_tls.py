@@ -24,6 +24,7 @@ from test_process import has_ipv6
 from wire import ACCEPTED, F32, OK, UNAUTHENTICATED
 
 READY = b"GFD1"
+TOKENS_END = "existing tokens stop working"
 
 
 def openssl(*arguments, **options):
@@ -300,11 +301,15 @@ class Tls(unittest.TestCase):
         self.assertFalse(conn.sock.session.has_ticket)
 
     def test_a_plain_client_is_told_about_tokens(self):
-        conn = self.plain()
-        reply = conn.call("hello", protocol=1, token=self.server.token())
-        self.assertEqual(reply.code, UNAUTHENTICATED)
-        self.assertIn("gradfoldctl token new", reply.message)
-        self.expect_end(conn)
+        for token, advice in (
+            ({}, "gradfoldctl token new"),
+            ({"token": self.server.token()}, "without TLS. If a proxy is in between"),
+        ):
+            conn = self.plain()
+            reply = conn.call("hello", protocol=1, **token)
+            self.assertEqual(reply.code, UNAUTHENTICATED)
+            self.assertIn(advice, reply.message)
+            self.expect_end(conn)
 
     def test_a_plain_client_gets_no_answer_to_other_requests(self):
         conn = self.plain()
@@ -501,6 +506,20 @@ class Certificates(unittest.TestCase):
                 )
                 renew()
                 self.assertNotEqual(self.served(server), first)
+            self.assertNotIn(TOKENS_END, server.log())
+
+    def test_the_log_warns_of_a_certificate_that_invalidates_the_tokens(self):
+        with tempfile.TemporaryDirectory() as folder:
+            options = ["--tls-cert", folder + "/cert.pem", "--tls-key", folder + "/key.pem"]
+            options += ["--identity", folder + "/identity"]
+            self.install(*make_certificate(folder, "first"), folder)
+            with Server(*options) as server:
+                self.assertNotIn(TOKENS_END, server.log())
+                self.install(*make_certificate(folder, "while-running"), folder)
+                wait_until(lambda: TOKENS_END in server.log(), "the warning")
+            self.install(*make_certificate(folder, "while-stopped"), folder)
+            with Server(*options) as server:
+                wait_until(lambda: TOKENS_END in server.log(), "the warning at the start")
 
     def test_nobody_notices_that_certificates_change(self):
         """A new certificate comes every 100 ms, now and then a wrong one. A known client pushes all
@@ -734,7 +753,7 @@ class Attacks(unittest.TestCase):
                         self.assertEqual(received[0], 0x16)
                         self.assertNotIn(token.split("key=")[1].encode(), received)
                         sock.sendall(wire.frame(b"x"))
-                        expected = b"does not use TLS"
+                        expected = b"answers without TLS"
                     sock.close()
                     _, error = tool.communicate(timeout=60)
                     self.assertIn(expected, error)

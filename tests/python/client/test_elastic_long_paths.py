@@ -137,16 +137,19 @@ def test_no_step_is_assigned_ahead_while_a_worker_is_about_to_leave():
     assert last_step + 1 in {claim.step for claim in claims if claim.want == wire.WANT_STEP}
 
 
-def test_connections_are_kept_alive_while_the_program_works_and_not_after_the_job():
+def test_connections_are_kept_alive_from_their_first_chunk_until_the_end_of_the_job():
     def wait_for_keep_alives():
         goal = count_keep_alives(proxy) + 10
         wait_until(lambda: count_keep_alives(proxy) >= goal, "keep-alives", pause=0.1)
 
     with checked_server() as server, recording_proxy(server, 30) as proxy:
         state, loop = new_loop(proxy.address)
-        for _ in loop.steps(1):
+        for step in loop.steps(2):
             for index in loop.microbatches():
-                if index == 0:
+                if (step, index) == (0, 0):
+                    time.sleep(0.5)
+                    assert count_keep_alives(proxy) == 0
+                if (step, index) == (1, 0):
                     wait_for_keep_alives()
                 loop.push(index, state["weights"])
             loop.mean()

@@ -196,6 +196,7 @@ def test_a_worker_waits_for_a_token_of_a_new_key(tmp_path, monkeypatch, caplog):
         (tmp_path / "new").write_bytes(subprocess.check_output(command, env=variables))
         (tmp_path / "new").rename(tmp_path / "token")
 
+    reason = "this is not the server that the token is for"
     monkeypatch.setenv("GRADFOLD_TOKEN_FILE", str(tmp_path / "token"))
     with checked_server(local="token", identity=tmp_path / "identity") as server:
         write_token()
@@ -204,9 +205,9 @@ def test_a_worker_waits_for_a_token_of_a_new_key(tmp_path, monkeypatch, caplog):
         restart(server, meanwhile=lambda: shutil.rmtree(tmp_path / "identity"))
         with concurrent.futures.ThreadPoolExecutor(1) as pool:
             ended = pool.submit(list, rest)
-            wait_until(lambda: "has a trained state" in caplog.text or ended.done(), "the line")
+            wait_until(lambda: reason in caplog.text or ended.done(), "the line")
             assert not ended.done(), ended.exception()
             write_token()
             ended.result()
     assert bits(worker.state) == expected(9)
-    assert caplog.text.count("has a trained state") == 1
+    assert caplog.text.count(reason) == 1
