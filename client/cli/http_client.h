@@ -16,7 +16,8 @@ struct http_client {
     bool is_member;             /* a list of members has named the server, not the user */
     bool is_gone;   /* the member is no longer present or reached, so its server is not asked */
     bool is_secure; /* uses https */
-    struct trust *trust; /* checks the server; NULL without https */
+    bool has_proxy_worked; /* the last answer has come through the proxy of https_proxy */
+    struct trust *trust;   /* checks the server; NULL without https */
     /* The last failure. */
     char error[768]; /* "": the last request has succeeded */
     enum exit_status status;

@@ -17,14 +17,6 @@ enum {
 
 /* -- The variable -- */
 
-const char *http_proxy_of_environment(void)
-{
-    const char *url = getenv("https_proxy");
-    if (url == NULL)
-        url = getenv("HTTPS_PROXY");
-    return url != NULL && url[0] != '\0' ? url : NULL;
-}
-
 /* Reads the percent-encoded "user:password" before `end`. Returns false if it is too long. */
 static bool read_login(struct http_proxy *proxy, const char *text, const char *end)
 {

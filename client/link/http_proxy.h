@@ -28,9 +28,6 @@ struct http_proxy {
     size_t line_bytes;    /* of the incomplete line, without carriage returns */
 };
 
-/* The value of https_proxy, or else of HTTPS_PROXY. NULL: neither is set. */
-const char *http_proxy_of_environment(void);
-
 /* url: "[http://][USER:PASSWORD@]HOST[:PORT][/]". A wrong one makes http_proxy_begin() fail.
  * Returns NULL without memory. */
 struct http_proxy *http_proxy_new(const char *url);

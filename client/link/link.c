@@ -9,6 +9,7 @@
 #include <sys/random.h>
 #include <unistd.h>
 
+#include "access/environment.h"
 #include "link/clock.h"
 #include "link/http_proxy.h"
 #include "link/keep_alive.h"

@@ -18,6 +18,14 @@ enum code token_of_environment(char text[static TOKEN_TEXT_MAX], struct error *e
     return CODE_OK;
 }
 
+const char *http_proxy_of_environment(void)
+{
+    const char *url = getenv("https_proxy");
+    if (url == NULL)
+        url = getenv("HTTPS_PROXY");
+    return url != NULL && url[0] != '\0' ? url : NULL;
+}
+
 bool is_yes(const char *text)
 {
     return text != NULL && (strcmp(text, "1") == 0 || strcmp(text, "on") == 0 ||

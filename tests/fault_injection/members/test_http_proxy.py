@@ -56,10 +56,10 @@ class Pinger:
         self.machine = cluster.add()
         self.token = cluster.server.shell("gradfoldctl token new --quiet --job '*'").strip()
 
-    def ping(self, url, *variables, host=network.SERVER):
+    def ping(self, url, *variables, host=network.SERVER, verb="ping"):
         """Returns whether the server has answered, and the output with the trace."""
         variables = [f"GRADFOLD_TOKEN={self.token}", "GRADFOLD_TRACE=1", *variables]
-        command = ["gradfoldctl", "ping", "--server", f"{host}:7433"]
+        command = ["gradfoldctl", verb, "--server", f"{host}:7433"]
         self.machine.run([f"https_proxy={url}", *variables, *command], in_terminal=False)
         return self.machine.status() == 0, self.machine.output()
 
@@ -156,3 +156,16 @@ def test_the_join_command_works_through_the_proxy(cluster, proxy):
     cluster.expect_oracle([first, second])
     expect_status_0([first, second])
     assert PASSWORD not in second.output()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("action", ["refuses", "drops"])
+def test_status_uses_the_proxy_like_a_worker(cluster, proxy, action):
+    pinger = Pinger(cluster)
+    assert pinger.ping(proxy_url(address="127.0.0.1:1"), verb="status")[0]
+    block_direct_route(pinger.machine, DIRECT_ROUTES[action])
+    assert pinger.ping(proxy_url(), "no_proxy=*", verb="status")[0]
+    if action == "refuses":
+        for url in proxy_url("wrong-secret"), "http://alice:wrong@secret@[/":
+            has_answer, output = pinger.ping(url, verb="status")
+            assert not has_answer and "proxy of https_proxy" in output and "secret" not in output
