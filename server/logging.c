@@ -62,8 +62,8 @@ void logging_state(const struct server *s, const struct store_summary *summary, 
     if (core_memory_used(s->core) > s->options->job_bytes)
         log_warn(
             s->log, LOG_GROUP_SERVER,
-            "the restored jobs have reserved more than --memory allows, and can use it: delete "
-            "a job, or start the server with more memory",
+            "the restored jobs have reserved more than --memory allows, and can use it: export "
+            "and delete a job, or start the server with more memory",
             LOG_UINT("reserved_bytes", core_memory_used(s->core)),
             LOG_UINT("job_bytes", s->options->job_bytes));
     if (s->store->in_memory)

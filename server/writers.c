@@ -50,7 +50,8 @@ void writers_note_full(struct server *s, const char *reason)
     const uint64_t now_ms = server_now_ms();
     if (now_ms >= atomic_exchange(&s->store_full_until_ms, now_ms + STAYS_FULL_MS))
         log_warn(s->log, LOG_GROUP_SERVER,
-                 "the state directory is full, so workers have to wait; free space, or delete jobs",
+                 "the state directory is full, so workers have to wait; free space, or "
+                 "export and delete jobs",
                  LOG_TEXT("dir", s->options->state_dir), LOG_TEXT("reason", reason));
 }
 

@@ -44,26 +44,45 @@ static bool list_folder(gf_loop *loop)
     return loop_fail(&loop->job, GF_INVALID_ARGUMENT, "%s", error.message);
 }
 
+/* The caller frees the folder, also after a failure. */
+static gf_code list_job_folder(struct job_folder *folder, const char *directory, const char *job,
+                               const char *python, gf_error *error)
+{
+    struct error message = {.code = CODE_OK};
+    int failure = job_folder_init(folder, directory, job, &(struct storage_options){python, NULL});
+    if (failure != 0) {
+        error_set(&message, CODE_INVALID_ARGUMENT, CANNOT_KEEP_JOB, job, folder->reason.message);
+    } else {
+        failure = job_folder_list(folder);
+        job_folder_explain_listing(folder, failure, &message);
+    }
+    return failure == 0 ? GF_OK : report(error, GF_INVALID_ARGUMENT, "%s", message.message);
+}
+
 gf_code gf_checkpoint_find_run(const char *directory, const char *job, const char *python,
                                uint64_t *run, gf_error *error)
 {
     struct job_folder folder;
-    struct error message = {.code = CODE_OK};
+    const gf_code code = list_job_folder(&folder, directory, job, python, error);
     *run = 0;
-    int failure = job_folder_init(&folder, directory, job, &(struct storage_options){python, NULL});
-    if (failure != 0) {
-        error_set(&message, CODE_INVALID_ARGUMENT, CANNOT_KEEP_JOB, job, folder.reason.message);
-    } else {
-        failure = job_folder_list(&folder);
-        job_folder_explain_listing(&folder, failure, &message);
-    }
     for (size_t i = 0; i < folder.n_files && *run == 0; i++) {
         const struct folder_file *file = &folder.files[i];
         if (job_folder_tombstone(&folder, file->run) == NULL)
             *run = file->run;
     }
     job_folder_free(&folder);
-    return failure == 0 ? GF_OK : report(error, GF_INVALID_ARGUMENT, "%s", message.message);
+    return code;
+}
+
+gf_code gf_checkpoint_is_run_deleted(const char *directory, const char *job, const char *python,
+                                     uint64_t run, bool *is_deleted, gf_error *error)
+{
+    struct job_folder folder;
+    const gf_code code = list_job_folder(&folder, directory, job, python, error);
+    const struct folder_file *tombstone = job_folder_tombstone(&folder, run);
+    *is_deleted = tombstone != NULL && tombstone->kind == FILE_DELETED;
+    job_folder_free(&folder);
+    return code;
 }
 
 static bool is_of_live_run(const gf_loop *loop, const struct folder_file *file)
@@ -284,14 +303,14 @@ static void load_most_recent(gf_loop *loop)
         if (!is_whole)
             continue;
         if (job->run != 0 && file->run != job->run)
-            loop_fail(job, GF_CONFLICT,
-                      "cannot use job '%s': two trainings have this name, run %016" PRIx64
-                      " %s, and run %016" PRIx64 " with %" PRIu64
-                      " steps in '%s'. Remove the files of the unwanted run, or delete it from its "
-                      "server",
-                      job->name, job->run,
-                      job->has_state ? "in the checkpoint folder" : "on the servers", file->run,
-                      file->step, files->path);
+            loop_fail(
+                job, GF_CONFLICT,
+                "cannot use job '%s': two trainings have this name, run %016" PRIx64
+                " %s, and run %016" PRIx64 " with %" PRIu64
+                " steps in '%s'. Move the files of the unwanted run elsewhere, or export it and "
+                "delete it from its server",
+                job->name, job->run, job->has_state ? "in the checkpoint folder" : "on the servers",
+                file->run, file->step, files->path);
         else if (is_needed)
             load_file(loop, file, &content);
         checkpoint_file_free(&content);

@@ -11,7 +11,8 @@ static void import_state(struct loop_job *job, uint64_t step, const struct packe
         job_begin_run(job, step, state, &is_own);
     if (!is_own && (job->failure.code == GF_OK || job->failure.code == GF_ALREADY_EXISTS))
         report(&job->failure, GF_ALREADY_EXISTS,
-               "job '%s' exists. Choose a different name, or delete that job first", job->name);
+               "job '%s' exists. Choose a different name, or export and delete that job first",
+               job->name);
 }
 
 gf_code gf_checkpoint_import(gf_client *client, const char *name, const gf_checkpoint *checkpoint,

@@ -33,7 +33,8 @@ bool job_find_run(struct loop_job *job)
             return loop_fail(job, GF_CONFLICT,
                              "cannot use job '%s': two trainings have this name, run %016" PRIx64
                              " on %s and run %016" PRIx64 " on %s. List only the servers of one, "
-                             "or delete the other with `gradfoldctl delete --server ADDRESS JOB`",
+                             "or save the other with `gradfoldctl export` and then remove it with "
+                             "`gradfoldctl delete --server ADDRESS JOB`",
                              job->name, first->report.run, first->control->text, run,
                              server->control->text);
     }

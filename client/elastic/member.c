@@ -11,9 +11,12 @@
  *
  * What can go wrong:
  *   2  a member has a different run than this disk     the member fails, and has announced nothing
- *   3  the join command leads to a job that is new     a member with a run waits until it has begun
+ *   3  a new secret leads to a job that is new         a member with a run waits until it has begun
+ *   3  the first machine's disk was replaced           it waits while a present member has the job
+ *   3  the machine's server has lost its state         the member loads its folder before it joins
  *   3  nobody answers, or only with a different key    the member waits without a limit
- *   4  the first machine ends before the job begins    the member fails */
+ *   4  the first machine ends before the job begins    the member fails
+ *   4  the job is deleted                              no new run begins under its secret */
 #include "gradfold/member.h"
 
 #include <inttypes.h>
@@ -41,11 +44,11 @@ struct gf_member {
     struct loop_job job;
     struct roster roster;
     gf_member_args args; /* only the flags and numbers, which follow what the member learns */
-    uint64_t opened_ms;
     uint64_t saw_no_training_ms; /* when the waiting member last saw no other member train */
     bool has_joined;
-    bool has_seen_new_job; /* stays set if that job's machine is started again */
-    uint64_t steps;        /* the most that a server has reported since the member has joined */
+    bool has_withdrawn; /* see withdraw_beginning() */
+    uint64_t known_run; /* the last run that a present member has had */
+    uint64_t steps;     /* the most that a server has reported since the member has joined */
     gf_member_info others[ROSTER_MAX];
     char detours[SERVERS_MAX * SERVER_TEXT_MAX];
     gf_error refusal;
@@ -78,9 +81,25 @@ static uint64_t disk_run(const gf_member *member)
     return tombstone_list_find(&member->job.tombstones, run) == RUN_LIVES ? run : 0;
 }
 
+/* The server has lost its state, as a remote home's does in each reboot. The folder may be ahead of
+ * all other members, which would train those steps again if they went on now. */
+static bool must_load_folder(const gf_member *member)
+{
+    return member->args.is_run_in_folder && disk_run(member) != 0 &&
+           own_server(member)->report.run == 0;
+}
+
+/* A generated secret belongs to one run, because former members still know it after a deletion. */
+static bool is_secret_taken(const gf_member *member)
+{
+    const gf_member_args *args = &member->args;
+    return !args->has_given_secret && args->run != 0 &&
+           (!args->is_secret_new || member->has_joined);
+}
+
 static bool has_looked_for_members(const gf_member *member)
 {
-    return clock_now_ms() >= member->opened_ms + MEETING_MS;
+    return clock_now_ms() >= member->roster.opened_ms + MEETING_MS;
 }
 
 /* -- What the other members tell -- */
@@ -90,7 +109,7 @@ static bool has_tried_all(const gf_member *member, uint32_t ms)
 {
     server_each (server, member->job.servers)
         if (server->state == SERVER_UNKNOWN)
-            return clock_now_ms() >= member->opened_ms + ms;
+            return clock_now_ms() >= member->roster.opened_ms + ms;
     return true;
 }
 
@@ -125,13 +144,28 @@ static bool sees_training_member(gf_member *member)
  * they know. So a machine with a state of its own watches the member for longer than that. */
 static bool has_met_training_member(gf_member *member)
 {
-    if (own_server(member)->report.stage >= GF_STAGE_JOINED) /* a second command of this machine */
+    /* A second command of this machine has joined, unless the server repeats this one's old stage. */
+    if (own_server(member)->report.stage >= GF_STAGE_JOINED && !member->has_withdrawn)
         return true;
     if (!sees_training_member(member)) {
         member->saw_no_training_ms = clock_now_ms();
         return false;
     }
     return disk_run(member) == 0 || clock_now_ms() >= member->saw_no_training_ms + SUSPECT_MS;
+}
+
+static bool holds_job(const gf_member *member, const struct roster_entry *other)
+{
+    return other->info.stage != GF_STAGE_ABSENT && live_run_of(member, other) != 0;
+}
+
+/* The run of a present member. 0: none has one. */
+static uint64_t run_of_others(gf_member *member)
+{
+    entry_each (entry, member)
+        if (holds_job(member, entry))
+            return entry->run;
+    return 0;
 }
 
 static bool is_result_on_other_member(gf_member *member)
@@ -154,7 +188,7 @@ static bool is_result_offered(gf_member *member)
 }
 
 /* Finds a member by its id, because it may have returned with a new address. One that waits without
- * a run was stopped before its workers got a state. NULL: the member is absent. */
+ * a run was stopped before its workers got a state, or has lost it. NULL: the member is absent. */
 static const struct roster_entry *find_returned(gf_member *member, uint64_t id)
 {
     entry_each (entry, member) {
@@ -173,6 +207,8 @@ static uint32_t count_heard_depth(gf_member *member)
 {
     uint32_t depth = HEARD_DEPTH_MAX;
     if (disk_run(member) != 0 && !member->args.has_joined_before) /* its last step is unknown */
+        return 0;
+    if (must_load_folder(member))
         return 0;
     entry_each (entry, member) {
         if (!entry->info.was_in_last_step)
@@ -206,17 +242,18 @@ static bool shares_folder_with_all(gf_member *member)
     return member->args.folder != 0;
 }
 
-/* The new job's run will show whether it is this disk's training, as after a resume from a folder. A
- * server that waits is no sign of a new job, because an empty disk may have replaced a lost one. */
-static bool join_command_leads_to_new_job(const gf_member *member)
+/* With the secret of this disk's run, new addresses lead to the same job if a machine there waits
+ * for it, as one does that replaces the first machine. */
+static bool is_awaited_at_named_address(const gf_member *member)
 {
-    if (disk_run(member) == 0)
+    if (member->args.is_secret_new)
         return false;
     server_each (server, member->job.servers) {
         const bool is_named = !server->is_learned && server != own_server(member);
-        const bool may_train =
-            server->state == SERVER_ANSWERS && server->report.stage >= GF_STAGE_JOINED;
-        if (is_named && may_train && server_live_run(&member->job, server) == 0)
+        const bool waits =
+            server->state == SERVER_ANSWERS && server->report.stage == GF_STAGE_WAITING;
+        const uint64_t run = server_live_run(&member->job, server);
+        if (is_named && waits && (run == 0 || run == disk_run(member)))
             return true;
     }
     return false;
@@ -248,17 +285,21 @@ static bool may_train_on_own_state(gf_member *member)
     const bool has_waited = has_looked_for_members(member);
     if (args->continues_alone)
         return true;
-    if (member->has_seen_new_job || args->is_join_command_new)
+    if (args->is_join_command_new)
+        return false;
+    if (must_load_folder(member))
         return false;
     if (is_result_on_other_member(member) && !member->roster.own.has_result)
         return false;
+    /* A machine without a past of its own leaves the decision to the members that have the job. */
+    const bool is_first = !has_join_command(member) && run_of_others(member) == 0;
     /* The first machine begins the job. But with a given secret, this disk may replace a lost one,
      * whose address the other members still try. */
     if (disk_run(member) == 0)
-        return !has_join_command(member) && (has_waited || !args->has_given_secret);
+        return is_first && (has_waited || !args->has_given_secret);
     /* The job has run without other machines so far, or a worker has only loaded from the folder. */
     if (!args->has_joined_before)
-        return !has_join_command(member);
+        return is_first;
     if (sees_training_member(member)) /* has_met_training_member() decides in a moment */
         return false;
     if (has_heard_from_all(member))
@@ -266,21 +307,33 @@ static bool may_train_on_own_state(gf_member *member)
     return shares_folder_with_all(member) && has_waited;
 }
 
+/* A member with the job can still appear while the first machine's workers load their model. */
+static void withdraw_beginning(gf_member *member)
+{
+    const bool is_beginning =
+        member->roster.own.info.stage == GF_STAGE_FIRST && disk_run(member) == 0;
+    if (!is_beginning || run_of_others(member) == 0)
+        return;
+    member->has_joined = member->args.has_joined_before = false;
+    member->has_withdrawn = true;
+}
+
 static bool decide_on_joining(gf_member *member)
 {
     const struct server_view *own = own_server(member);
     if (own->state == SERVER_REFUSES)
         return loop_fail_with(&member->job, &own->fault);
+    withdraw_beginning(member);
     if (member->has_joined || own->report.stage == GF_STAGE_ABSENT)
         return true;
-    member->has_seen_new_job |= join_command_leads_to_new_job(member);
     member->has_joined = has_met_training_member(member);
     if (!member->has_joined && has_tried_all(member, SUSPECT_MS)) {
         if (!check_is_same_training(member))
             return false;
         member->has_joined = may_train_on_own_state(member);
     }
-    if (member->has_joined || disk_run(member) == 0 || is_result_offered(member))
+    const bool is_confirmed = is_result_offered(member) || is_awaited_at_named_address(member);
+    if (member->has_joined || disk_run(member) == 0 || is_confirmed)
         member->args.is_join_command_new = false;
     return true;
 }
@@ -289,26 +342,36 @@ static bool decide_on_joining(gf_member *member)
 
 static bool knows_run(gf_member *member)
 {
-    entry_each (entry, member)
-        if (entry->info.stage != GF_STAGE_ABSENT && live_run_of(member, entry) != 0)
-            return true;
-    return member->roster.own.run != 0;
+    return member->roster.own.run != 0 || run_of_others(member) != 0;
+}
+
+static bool is_deleted(const gf_member *member, uint64_t run)
+{
+    return tombstone_list_find(&member->job.tombstones, run) == RUN_DELETED;
 }
 
 /* The workers would wait for ever, as after a crash of the first machine's script. */
 static bool check_job_can_begin(gf_member *member)
 {
-    bool has_one_left = false;
+    bool has_one_left = false, has_first_left = false;
+    if (run_of_others(member) != 0)
+        member->known_run = run_of_others(member);
     if (member->roster.own.info.stage != GF_STAGE_JOINED || knows_run(member))
+        return true;
+    if (!has_join_command(member)) /* the status tells what has become of its run */
         return true;
     entry_each (entry, member) {
         if (entry->info.stage == GF_STAGE_FIRST)
             return true;
         has_one_left |= entry->info.stage == GF_STAGE_LEFT;
+        has_first_left |= entry->info.stage == GF_STAGE_LEFT && entry->was_first;
     }
-    if (!has_one_left)
-        return true;
-    return loop_fail(&member->job, GF_UNAVAILABLE, "its first machine has ended before it began");
+    if (has_one_left && is_deleted(member, member->known_run))
+        return loop_fail(&member->job, GF_UNAVAILABLE, "it was deleted");
+    if (has_first_left)
+        return loop_fail(&member->job, GF_UNAVAILABLE,
+                         "its first machine has ended before it began");
+    return true;
 }
 
 /* A member that has never joined has nothing to hand over, so it waits until it ends. */
@@ -318,6 +381,8 @@ static gf_stage stage_of(gf_member *member, gf_stage departure)
         return GF_STAGE_WAITING;
     if (departure != GF_STAGE_ABSENT)
         return departure;
+    if (is_secret_taken(member))
+        return GF_STAGE_JOINED;
     return has_join_command(member) || knows_run(member) ? GF_STAGE_JOINED : GF_STAGE_FIRST;
 }
 
@@ -333,15 +398,28 @@ static void describe_own_member(gf_member *member)
     const struct server_view *server = own_server(member);
     if (server->state != SERVER_ANSWERS)
         return;
-    own->info.id = call_activity(member->job.client, server->control).disk_id;
     own->server = server->id;
-    own->run = server_live_run(&member->job, server);
+    roster_ensure_id(&member->roster);
+    own->run = must_load_folder(member) ? disk_run(member) : server_live_run(&member->job, server);
     const bool has_result = own->run != 0 && server->report.checkpoint.is_result;
     if (has_result != own->has_result)
         announce_at_once(member);
     own->has_result = has_result;
-    if (server->report.run != 0)
-        member->args.run = server->report.run;
+}
+
+/* A worker can bring a later training of the same name from the checkpoint folder. */
+static bool follow_run_of_server(gf_member *member)
+{
+    const uint64_t run = own_server(member)->report.run;
+    const enum run_fate fate = tombstone_list_find(&member->job.tombstones, member->args.run);
+    const bool is_other_training = run != 0 && run != member->args.run && fate != RUN_SUPERSEDED;
+    if (is_other_training && is_secret_taken(member))
+        return loop_fail(&member->job, GF_NOT_FOUND, "a later training has replaced it");
+    /* A secret that was generated after the deletion is still free for a new run. */
+    const bool is_secret_free = !member->args.has_given_secret && !is_secret_taken(member);
+    if (run != 0 || (fate == RUN_DELETED && is_secret_free))
+        member->args.run = run;
+    return true;
 }
 
 static void announce_stage(gf_member *member, gf_stage stage)
@@ -422,17 +500,30 @@ static bool may_start_workers(gf_member *member)
         return false;
     if (is_result_offered(member))
         return true;
-    if (member->has_seen_new_job)
-        return false;
-    if (member->roster.own.has_result)
+    if (member->roster.own.has_result || must_load_folder(member))
         return has_tried_all(member, SUSPECT_MS);
     return args->folder != 0 && has_looked_for_members(member);
 }
 
 static bool is_run_deleted(const gf_member *member)
 {
-    const enum run_fate fate = tombstone_list_find(&member->job.tombstones, member->args.run);
-    return fate == RUN_DELETED && own_server(member)->report.run == 0;
+    return is_deleted(member, member->args.run) && own_server(member)->report.run == 0;
+}
+
+static bool is_run_lost(gf_member *member)
+{
+    const bool could_be_first = member->has_joined && is_secret_taken(member);
+    return could_be_first && !knows_run(member) && !is_run_deleted(member);
+}
+
+static bool names_itself(const gf_member *member)
+{
+    const struct server_view *own = own_server(member);
+    server_each (server, member->job.servers)
+        if (!server->is_learned && server->name != own->name && own->id != 0 &&
+            server->id == own->id)
+            return true;
+    return false;
 }
 
 static gf_member_status status_of(gf_member *member)
@@ -442,19 +533,23 @@ static gf_member_status status_of(gf_member *member)
         gf_member_info *other = &member->others[i];
         *other = member->roster.others[i].info;
         other->is_missed = other->was_in_last_step && find_returned(member, other->id) == NULL;
+        other->holds_job = holds_job(member, &member->roster.others[i]);
     }
-    return (gf_member_status){.stage = member->roster.own.info.stage,
+    return (gf_member_status){.id = member->roster.own.info.id,
+                              .stage = member->roster.own.info.stage,
                               .may_start = may_start_workers(member),
                               .is_join_command_new = member->args.is_join_command_new,
                               .run = member->args.run,
                               .is_deleted = is_run_deleted(member),
+                              .is_run_lost = is_run_lost(member),
                               .has_checkpoint = checkpoint->exists,
                               .has_result = checkpoint->is_result,
                               .checkpoint_step = checkpoint->position.step,
                               .others = member->others,
                               .n_others = member->roster.n,
                               .detours = list_detours(member),
-                              .refusal = explain_refusal(member)};
+                              .refusal = explain_refusal(member),
+                              .names_itself = names_itself(member)};
 }
 
 /* -- The calls -- */
@@ -465,8 +560,11 @@ static bool take_member_turn(gf_member *member, gf_stage departure)
         announce_stage(member, stage_of(member, departure));
     if (!health_checks_poll(&member->job))
         return false;
-    if (roster_has_server(&member->roster))
+    if (roster_has_server(&member->roster)) {
+        if (!follow_run_of_server(member))
+            return false;
         describe_own_member(member);
+    }
     roster_review(&member->job);
     if (!roster_has_server(&member->roster))
         return true;
@@ -532,7 +630,9 @@ static bool member_init(gf_member *member, const gf_member_args *args)
     member->roster.own.info.folder = args->folder;
     for (size_t i = 0; i < args->n_known; i++)
         roster_restore(job, &args->known[i]);
-    member->opened_ms = member->saw_no_training_ms = clock_now_ms();
+    member->roster.own.info.id = args->id;
+    member->roster.is_secret_new = args->is_secret_new;
+    member->roster.opened_ms = member->saw_no_training_ms = clock_now_ms();
     return job->failure.code == GF_OK;
 }
 

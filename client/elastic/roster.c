@@ -4,11 +4,13 @@
 #include <string.h>
 #include <sys/param.h>
 
+#include "base/body_hash.h"
 #include "elastic/addresses.h"
 #include "link/clock.h"
 
 enum {
     ANSWER_VALID_MS = 10000, /* on a slow link, an answer can wait for seconds behind a mean */
+    ECHO_MS = 12000,         /* by then, no server repeats an announcement of a vanished command */
     SHORT_INTERVAL_MS = 250,
     USUAL_INTERVAL_MS = 2000
 };
@@ -26,12 +28,48 @@ static bool is_entry_of(const struct roster_entry *entry, const Gradfold__V1__Me
     return entry->info.id == member->id && strcmp(entry->info.address, member->address) == 0;
 }
 
-/* After a change of this machine's address, servers repeat its old announcement for some seconds. */
+/* After a change of this machine's address or id, servers repeat its old announcement for a while. */
 static bool is_own_member(const struct roster *roster, uint64_t id, const char *address,
                           uint32_t server)
 {
     const struct roster_entry *own = &roster->own;
-    return id == own->info.id && (strcmp(address, own->info.address) == 0 || server == own->server);
+    if (server != 0 && server == own->server)
+        return true;
+    return id == own->info.id && strcmp(address, own->info.address) == 0;
+}
+
+/* The id of a server's process is random. All commands of one machine share that server, so they
+ * draw the same id. */
+static void draw_id(struct roster_entry *own)
+{
+    own->info.id = xxh3(&own->info.id, sizeof own->info.id, own->server) | 1;
+}
+
+void roster_ensure_id(struct roster *roster)
+{
+    if (roster->own.info.id == 0)
+        draw_id(&roster->own);
+}
+
+/* Does a different machine announce this machine's id, because one disk is a copy of the other? An
+ * announcement with this machine's address may instead be its own from before a reboot. */
+static bool is_twin(const struct roster *roster, const Gradfold__V1__Member *member)
+{
+    const struct roster_entry *own = &roster->own;
+    if (member->id != own->info.id || own->server == 0 || member->server == own->server)
+        return false;
+    const bool has_same_address = strcmp(member->address, own->info.address) == 0;
+    return !has_same_address || clock_now_ms() >= roster->opened_ms + ECHO_MS;
+}
+
+/* One of two twins keeps the id, because other members may be waiting for it. */
+static bool yields_id_to(const struct roster_entry *own, const Gradfold__V1__Member *twin)
+{
+    const bool own_waits = own->info.stage == GF_STAGE_WAITING;
+    const bool twin_waits = twin->stage == GRADFOLD__V1__STAGE__STAGE_WAITING;
+    if (own_waits != twin_waits)
+        return own_waits;
+    return own->server > twin->server;
 }
 
 /* To forget a member of the last step could let this machine continue from a stale state. */
@@ -106,16 +144,18 @@ void roster_restore(struct loop_job *job, const gf_member_info *info)
 
 /* The workers of a different training must not learn this address. Each new one would find two runs
  * of its job, and be refused. So the first health check of a server only asks. A server without a run
- * may be about to begin a new training, which only a member that trains may prevent. */
+ * may be about to begin a new training. A waiting member prevents that only if its own run has the
+ * same secret, because the server's machine then replaces a lost one. */
 static bool may_announce_to(const struct loop_job *job, const struct server_view *server)
 {
-    const struct roster_entry *own = &job->servers->roster->own;
+    const struct roster *roster = job->servers->roster;
+    const struct roster_entry *own = &roster->own;
     const uint64_t run = server_live_run(job, server);
     if (server->state != SERVER_ANSWERS)
         return false;
     if (own->run == 0 || run == own->run)
         return true;
-    return run == 0 && own->info.stage != GF_STAGE_WAITING;
+    return run == 0 && (own->info.stage != GF_STAGE_WAITING || !roster->is_secret_new);
 }
 
 void roster_announce(const struct loop_job *job, const struct server_view *server,
@@ -126,7 +166,7 @@ void roster_announce(const struct loop_job *job, const struct server_view *serve
         SET(check, has_workers, true);
         return;
     }
-    if (roster->own.info.id == 0 || !may_announce_to(job, server))
+    if (roster->own.server == 0 || !may_announce_to(job, server))
         return;
     describe_entry(&roster->own, &memory->own);
     check->member = &memory->own;
@@ -144,15 +184,19 @@ void roster_announce(const struct loop_job *job, const struct server_view *serve
 /* Several commands of one machine can be connected to a server. The one that stays decides. */
 static void note_presence(struct roster *roster, const Gradfold__V1__Member *member, uint64_t bit)
 {
-    if (member == NULL || member->stage < GRADFOLD__V1__STAGE__STAGE_LEFT ||
+    if (member == NULL || member->address == NULL ||
+        member->stage < GRADFOLD__V1__STAGE__STAGE_LEFT ||
         member->stage > GRADFOLD__V1__STAGE__STAGE_FIRST)
         return;
+    if (is_twin(roster, member) && yields_id_to(&roster->own, member))
+        draw_id(&roster->own);
     struct roster_entry *entry = note_member(roster, member);
     if (entry == NULL)
         return;
     if ((entry->witnesses & bit) == 0 || (gf_stage)member->stage > entry->info.stage)
         entry->info.stage = (gf_stage)member->stage;
     entry->witnesses |= bit;
+    entry->was_first |= entry->info.stage == GF_STAGE_FIRST;
     entry->server = member->server;
     entry->run = member->run;
     entry->has_result = member->has_result;
@@ -177,7 +221,7 @@ void roster_take_answer(struct loop_job *job, const struct server_view *server,
         note_member(roster, result->known[i]);
 }
 
-/* The first answers can name this machine before it has learned its own id from them. */
+/* The first answers can name this machine before it knows its own server. */
 static void forget_own_entry(struct roster *roster)
 {
     for (struct roster_entry *entry = roster->others; entry < roster->others + roster->n; entry++) {

@@ -16,6 +16,7 @@ struct roster_entry {
     uint32_t server;
     uint64_t run;
     bool has_result;      /* the member's server has the job's result */
+    bool was_first;       /* the member was seen in GF_STAGE_FIRST */
     uint32_t heard_depth; /* see count_heard_depth() in member.c */
     int64_t heard_ms;   /* when the member was last present, which may be before the clock began */
     uint64_t witnesses; /* a bit for each server whose last answer has shown the member present */
@@ -27,6 +28,8 @@ struct roster {
     struct roster_entry others[ROSTER_MAX];
     size_t n;
     uint64_t answered_ms[SERVERS_MAX]; /* when each server last answered */
+    bool is_secret_new;                /* see gf_member_args */
+    uint64_t opened_ms;
 };
 
 /* Memory for the members in one health check. */
@@ -47,6 +50,9 @@ void roster_announce(const struct loop_job *job, const struct server_view *serve
 
 void roster_take_answer(struct loop_job *job, const struct server_view *server,
                         const Gradfold__V1__HealthCheckResult *result);
+
+/* Gives this machine an id, unless it has one. Call it once own.server is known. */
+void roster_ensure_id(struct roster *roster);
 
 /* Marks the members as absent whose witnesses have fallen silent. */
 void roster_review(struct loop_job *job);

@@ -203,7 +203,8 @@ void server_fault(const struct loop_job *job, const struct server_view *server, 
     if (has_foreign_run(job, server)) {
         report(error, GF_CONFLICT,
                "%.100s has a different training named '%.100s' (run %016" PRIx64
-               "). `gradfoldctl delete --server ADDRESS JOB` frees the name there",
+               "). To free the name there, save that training with `gradfoldctl export`, and "
+               "then run `gradfoldctl delete --server ADDRESS JOB`",
                address, job->name, run);
         return;
     }

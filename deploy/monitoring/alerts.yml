@@ -40,7 +40,7 @@ groups:
           severity: page
         annotations:
           summary: "job {{ $labels.exported_job }} has no workers any more"
-          description: "The job has not ended, and no worker has pushed for {{ $value }} s. Start the workers again, or delete the job: `gradfoldctl delete {{ $labels.exported_job }}`."
+          description: "The job has not ended, and no worker has pushed for {{ $value }} s. Start the workers again, or export what you need and delete the job: `gradfoldctl delete {{ $labels.exported_job }}`."
 
       - alert: GradfoldStepStuck
         expr: gradfoldd_job_stalled_seconds > 300 and gradfoldd_job_live_workers > 0
@@ -96,7 +96,7 @@ groups:
           severity: ticket
         annotations:
           summary: "gradfoldd on {{ $labels.instance }} refuses jobs for lack of memory"
-          description: "`gradfoldctl status` shows which jobs hold the memory. Delete a job, or increase --memory or the quota of the token."
+          description: "`gradfoldctl status` shows which jobs hold the memory. Export and delete a job, or increase --memory or the quota of the token."
 
       - alert: GradfoldRefusesConnections
         expr: increase(gradfoldd_connections_refused_total[5m]) > 0

@@ -265,6 +265,12 @@ GF_API gf_code gf_checkpoint_is_result(gf_client *client, const char *job, bool 
 GF_API gf_code gf_checkpoint_find_run(const char *directory, const char *job, const char *python,
                                       uint64_t *run, gf_error *error);
 
+/* Sets *is_deleted if a checkpoint folder notes that this run of the job was deleted. The other
+ * arguments and the errors are those of gf_checkpoint_find_run(). */
+GF_API gf_code gf_checkpoint_is_run_deleted(const char *directory, const char *job,
+                                            const char *python, uint64_t run, bool *is_deleted,
+                                            gf_error *error);
+
 /* Begins a new elastic job with this checkpoint, at its step. The first worker decides on the
  * gradients, micro-batches and settings. Uses the timeout of the client. checkpoint: borrowed for
  * the call. GF_ALREADY_EXISTS: a job has this name. GF_RESOURCE_EXHAUSTED: it is too large. */

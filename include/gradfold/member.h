@@ -26,7 +26,7 @@ typedef enum gf_stage {
 
 /* What a machine knows of a different member. */
 typedef struct gf_member_info {
-    uint64_t id;                         /* of the member's disk */
+    uint64_t id;                         /* the member's gf_member_status.id */
     char address[GF_MEMBER_ADDRESS_MAX]; /* of the member's server */
     uint32_t silent_s;                   /* the time since the member was present */
     bool was_in_last_step;               /* of the steps that this machine has seen */
@@ -34,6 +34,7 @@ typedef struct gf_member_info {
     gf_stage stage;
     bool is_missed;  /* the member took part in the last step, and is not present at any address */
     bool is_reached; /* the member's server answers this machine */
+    bool holds_job;  /* the member is present, and has a run that was not deleted */
 } gf_member_info;
 
 typedef struct gf_member_args {
@@ -47,17 +48,22 @@ typedef struct gf_member_args {
     const char *address;
 
     /* What the disk remembers of the last time that the machine was a member. */
+    uint64_t id; /* gf_member_status.id; 0: the machine gets a new one */
     bool has_joined_before;
     const gf_member_info *known; /* gf_member_status.others; copied */
     size_t n_known;
     /* gf_member_status.run, or the run of any other state that the workers may load. It counts if
      * the server has no run, as after the loss of the server's directory. */
     uint64_t run;
+    bool is_run_in_folder; /* the workers' checkpoint folder has files of `run` */
+    bool is_secret_new;    /* the machine has not had `run` under the present secret */
     /* The machine last joined with other addresses or another secret, or has never joined. So a
      * state on its disk may belong to an earlier job of the same name. */
     bool is_join_command_new;
 
-    bool has_given_secret; /* so other members may exist although the disk is empty */
+    /* The user has supplied the secret. So other members may exist although the disk is empty, and
+     * the secret may serve a further training. */
+    bool has_given_secret;
     /* A hash of the name of the workers' checkpoint folder. Equal numbers mean a shared folder.
      * 0: there is none. */
     uint64_t folder;
@@ -66,14 +72,18 @@ typedef struct gf_member_args {
 
 /* The pointers are valid until the next call on the member. */
 typedef struct gf_member_status {
+    /* Keep the id with `others`, and delete both together. It changes if this machine turns out to
+     * be a copy of a different member. 0: the machine's server has not answered yet. */
+    uint64_t id;
     gf_stage stage;
     /* Workers may start. With GF_STAGE_WAITING, they can only load the result of a finished job. */
     bool may_start;
     bool is_join_command_new; /* becomes false when no state of an earlier job can be on the disk */
     uint64_t run;             /* the last run that the machine's server has had; 0: none */
     bool is_deleted;          /* the server has deleted that run */
-    bool has_checkpoint;      /* on this machine's disk */
-    bool has_result;          /* that checkpoint is the job's result */
+    bool is_run_lost; /* no present member and no folder has that run, and no new one may begin */
+    bool has_checkpoint; /* on this machine's disk */
+    bool has_result;     /* that checkpoint is the job's result */
     uint64_t checkpoint_step;
     const gf_member_info *others;
     size_t n_others;
@@ -82,6 +92,7 @@ typedef struct gf_member_status {
     const char *detours;
     /* Why a server refuses this machine, such as "HOST:PORT has a different key". "": none does. */
     const char *refusal;
+    bool names_itself; /* an address of the join command leads to this machine's own server */
 } gf_member_status;
 
 typedef struct gf_member gf_member;
@@ -91,8 +102,9 @@ GF_API gf_code gf_member_open(const gf_member_args *args, gf_member **member, gf
 
 /* Exchanges news with the servers for a fraction of a second. Call it again at once.
  * departure: GF_STAGE_LEAVING, GF_STAGE_LEFT, or GF_STAGE_ABSENT while the machine stays.
- * GF_CONFLICT: the members have a different training than this machine. GF_UNAVAILABLE: the first
- * machine has ended before the job began. After an error, only gf_member_close() is allowed. */
+ * GF_CONFLICT: the members have a different training than this machine. GF_UNAVAILABLE: the job
+ * cannot begin any more. GF_NOT_FOUND: a later training has reached this machine's server, so stop
+ * that server and discard the secret. After an error, only gf_member_close() is allowed. */
 GF_API gf_code gf_member_poll(gf_member *member, gf_stage departure, gf_member_status *status,
                               gf_error *error);
 

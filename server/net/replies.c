@@ -316,8 +316,8 @@ static const struct job *largest_consumer(const struct connection *c, const stru
 }
 
 enum {
-    NAMED_MAX = 3,    /* jobs in each list of a refusal */
-    REMEDY_BYTES = 90 /* length of the sentence about what to do, without the names of jobs */
+    NAMED_MAX = 3,     /* jobs in each list of a refusal */
+    REMEDY_BYTES = 117 /* length of the sentence about what to do, without the names of jobs */
 };
 
 /* Adds to the error who holds the memory, as far as `spare` bytes of the message stay free. */
@@ -369,10 +369,12 @@ static void explain_lack(const struct connection *c, enum lack lack, struct erro
                                                    : "";
     if (names[0] != '\0')
         error_set(error, status.code,
-                  "%s. Delete jobs without workers with 'gradfoldctl delete%s'%s", status.message,
-                  names, or_else);
+                  "%s. Export what you need, then delete jobs without workers with "
+                  "'gradfoldctl delete%s'%s",
+                  status.message, names, or_else);
     else if (largest_consumer(c, NULL, false) != NULL)
-        error_set(error, status.code, "%s. Free memory with 'gradfoldctl delete JOB'%s",
+        error_set(error, status.code,
+                  "%s. Export what you need, then free memory with 'gradfoldctl delete JOB'%s",
                   status.message, or_else);
     else
         error_set(error, status.code, "%s. Use a %s with more", status.message,

@@ -94,7 +94,7 @@ tests:
           - exp_labels: {severity: page, exported_job: gone, instance: a}
             exp_annotations:
               summary: "job gone has no workers any more"
-              description: "The job has not ended, and no worker has pushed for 360 s. Start the workers again, or delete the job: `gradfoldctl delete gone`."
+              description: "The job has not ended, and no worker has pushed for 360 s. Start the workers again, or export what you need and delete the job: `gradfoldctl delete gone`."
 
   - name: of three elastic jobs, one has frozen workers, one has lost its workers, and one is finished
     interval: 10s
@@ -141,7 +141,7 @@ tests:
           - exp_labels: {severity: page, exported_job: dying, instance: a}
             exp_annotations:
               summary: "job dying has no workers any more"
-              description: "The job has not ended, and no worker has pushed for 420 s. Start the workers again, or delete the job: `gradfoldctl delete dying`."
+              description: "The job has not ended, and no worker has pushed for 420 s. Start the workers again, or export what you need and delete the job: `gradfoldctl delete dying`."
       - alertname: GradfoldMicrobatchKillsWorkers
         eval_time: 8m
         exp_alerts:
@@ -222,7 +222,7 @@ tests:
           - exp_labels: {severity: ticket, instance: a}
             exp_annotations:
               summary: "gradfoldd on a refuses jobs for lack of memory"
-              description: "`gradfoldctl status` shows which jobs hold the memory. Delete a job, or increase --memory or the quota of the token."
+              description: "`gradfoldctl status` shows which jobs hold the memory. Export and delete a job, or increase --memory or the quota of the token."
       - alertname: GradfoldMemoryNearlyFull
         eval_time: 6m
         exp_alerts: []

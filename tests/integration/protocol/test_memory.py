@@ -283,7 +283,8 @@ class Refusals(MemoryCase):
         large, small = self.held_by("large"), self.held_by("small")
         self.assertIn(
             f"{free} of {60 * MIB} are free (--memory); job 'large' holds {large}; "
-            f"job 'small' holds {small}. Delete jobs without workers with "
+            f"job 'small' holds {small}. Export what you need, then delete jobs without "
+            "workers with "
             "'gradfoldctl delete small', or use a server with more",
             reply.message,
         )

@@ -4,7 +4,8 @@
  * 1. The first machine begins the job, and the others run its join command. One may be behind NAT, and one
  *    may have a slow link.
  * 2. Faults hit one machine after the other. After each, all workers must make steps. A lost machine
- *    is replaced by one with a new address and an empty disk.
+ *    is replaced by one with a new address, and an empty disk or a copy of a running member's disk.
+ *    A reboot may erase the server's state, as it does with a remote home.
  * 3. All machines must end with the result, and soon after it.
  * 4. A machine that was away at the end comes back. It must not train.
  *
@@ -35,6 +36,7 @@ enum {
 
 /* members.json */
 struct record_of_machine {
+    uint64_t id;
     gf_member_info known[ADDRESSES_MAX];
     size_t n_known;
     bool has_joined;
@@ -56,6 +58,7 @@ static struct machine {
     char line[LINE_BYTES]; /* the addresses of the join command, each after a comma */
     struct secret *secret;
     struct process *command; /* NULL: none has run */
+    bool has_given_secret;   /* even without a join command, as from a cluster manager */
     bool has_started_worker;
     bool is_leaving;
     bool is_refused;
@@ -124,19 +127,23 @@ static gf_member *open_member(const struct machine *machine)
 {
     char servers[sizeof machine->address + sizeof machine->line];
     const bool has_line = machine->line[0] != '\0';
+    const bool is_secret_new =
+        machine->record.run == 0 || machine->record.secret != machine->secret;
     const gf_options options = {.size = sizeof options, .insecure = true};
     const gf_member_args args = {.size = sizeof args,
                                  .job = JOB,
                                  .servers = servers,
                                  .options = &options,
                                  .address = machine->address,
+                                 .id = machine->record.id,
                                  .has_joined_before = machine->record.has_joined,
                                  .known = machine->record.known,
                                  .n_known = machine->record.n_known,
                                  .run = machine->record.run,
+                                 .is_secret_new = is_secret_new,
                                  .is_join_command_new =
                                      has_line && !has_recorded_join_command(machine),
-                                 .has_given_secret = has_line};
+                                 .has_given_secret = has_line || machine->has_given_secret};
     gf_member *member;
     gf_error error;
     snprintf(servers, sizeof servers, "%s%s", machine->address, machine->line);
@@ -148,6 +155,7 @@ static gf_member *open_member(const struct machine *machine)
 static void update_record(struct machine *machine, const gf_member_status *status)
 {
     struct record_of_machine *record = &machine->record;
+    record->id = status->id;
     if (status->is_join_command_new)
         return;
     record->has_joined &= has_recorded_join_command(machine);
@@ -320,6 +328,21 @@ static void erase_disk(struct machine *machine)
     machine->record = (struct record_of_machine){.has_joined = false};
 }
 
+static void erase_server_state(struct machine *machine)
+{
+    tell("machine %u loses its server's state", machine->number);
+    host_replace_disk(host_of(machine), NULL);
+}
+
+static void copy_disk(struct machine *machine, const struct machine *original)
+{
+    struct backup image;
+    tell("machine %u gets a copy of the disk of machine %u", machine->number, original->number);
+    host_back_up(host_of(original), &image);
+    host_replace_disk(host_of(machine), &image);
+    machine->record = original->record;
+}
+
 static void send_sigterm(struct machine *machine)
 {
     tell("machine %u gets SIGTERM", machine->number);
@@ -368,7 +391,11 @@ static void replace_machine(struct machine *machine)
     give_new_address(machine);
     stay_away();
     cut_off(machine, -1);
-    erase_disk(machine);
+    const struct machine *original = &machines[any_below(world.n_hosts)];
+    if (original != machine && carries_job(original) && any_below(2) == 0)
+        copy_disk(machine, original);
+    else
+        erase_disk(machine);
     paste_line(machine);
     start_command(machine);
 }
@@ -385,6 +412,8 @@ static void come_back(struct machine *machine)
 static void reboot_machine(struct machine *machine)
 {
     kill_machine(machine, true);
+    if (any_below(2) == 0)
+        erase_server_state(machine);
     come_back(machine);
 }
 
@@ -437,7 +466,7 @@ static bool counts_lost_machine_in_last_step(const struct machine *machine)
         const gf_member_info *known = &machine->record.known[i];
         bool exists = false;
         machine_each (other)
-            exists |= strcmp(other->address, known->address) == 0;
+            exists |= other->record.id == known->id;
         if (known->was_in_last_step && !exists)
             return true;
     }
@@ -718,9 +747,63 @@ static void play_return_of_all(void)
     if (has_result(last))
         return;
     lose_power(last);
+    machine_each (machine)
+        if (machine != last && any_below(3) == 0)
+            erase_server_state(machine);
     restart_in_any_order(NULL);
     machine_each (machine)
         await_result_on(machine);
+}
+
+/* All machines are copies of the first one, which trains meanwhile. The last finishes the job after
+ * the others have lost power. None of those may take another one for it. */
+static void play_copies_of_first(void)
+{
+    struct machine *last = &machines[world.n_hosts - 1];
+    start_command(machines);
+    await_state_on(machines);
+    for (struct machine *copy = machines + 1; copy <= last; copy++) {
+        copy_disk(copy, machines);
+        join_through(copy, machines);
+    }
+    machine_each (machine)
+        await_state_on(machine);
+    await_step_of_all(furthest_step() + 3);
+    for (struct machine *machine = machines; machine < last; machine++)
+        lose_power(machine);
+    await_result_on(last);
+    await_end_of(last, PATIENCE);
+    restart_in_any_order(last);
+    task_sleep(TRAINING_TIME);
+}
+
+/* A cluster manager gives one secret, and replaces the first machine. The second has the job, and
+ * may come only while the first loads its model. No second run may begin. */
+static void play_replaced_first(void)
+{
+    struct machine *first = machines, *second = machines + 1;
+    first->has_given_secret = true;
+    start_command(first);
+    join_through(second, first);
+    await_state_on(second);
+    const uint64_t run = worker_of(second)->run;
+    lose_power(first);
+    const bool goes_on_alone = any_below(2) == 0;
+    if (goes_on_alone)
+        await_step_of_all(furthest_step() + 6);
+    lose_power(second);
+    erase_disk(first);
+    if (any_below(2) == 0)
+        give_new_address(first);
+    first->loading_time = 20 * SECOND;
+    start_command(first);
+    task_sleep(any_below(15 * SECOND));
+    join_through(second, first);
+    task_sleep(TRAINING_TIME);
+    if (worker_of(first) != NULL && worker_of(first)->run != 0 && worker_of(first)->run != run)
+        broken("second run: machine %u has begun anew", first->number);
+    if (goes_on_alone)
+        await_result_on(second);
 }
 
 /* Some disks have an earlier job of the same name, which may be finished. The first machine of the
@@ -764,7 +847,8 @@ static void play_earlier_job(void)
 void machines_play_returns(void)
 {
     static void (*const plots[])(void) = {play_return_after_end, play_return_after_end,
-                                          play_return_of_all, play_earlier_job};
+                                          play_return_of_all,    play_earlier_job,
+                                          play_copies_of_first,  play_replaced_first};
     plan_returns();
     plots[any_below(sizeof plots / sizeof *plots)]();
 }

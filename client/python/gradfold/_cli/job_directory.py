@@ -2,7 +2,7 @@
 
     secret, secrets.*  see job_secret.py
     members.json       see record.py
-    state/, server.*   the server's state, lock, ports and log: see worker_server.py
+    state/, server.*   the server's state, locks, ports and log: see worker_server.py
     identity/          the server's key, which follows from the secret
 
 The server needs a local disk. If the home is remote, the server's files are in $TMPDIR, and the
@@ -93,6 +93,15 @@ def for_remote_home(remote: Path) -> JobDirectory:
         (path / _SERVER_LINK).unlink(missing_ok=True)
         (path / _SERVER_LINK).symlink_to(server_path)
     return JobDirectory(path.absolute(), server_path)
+
+
+def of_other_hosts(directory: JobDirectory) -> list[Path]:
+    """Returns the paths that other hosts with the same remote home have for the job."""
+    if directory.path == directory.server_path:
+        return []
+    suffix = f"@{directory.server_path.name}"
+    paths = directory.path.parent.iterdir()
+    return [path for path in paths if path.name.endswith(suffix) and path != directory.path]
 
 
 def write_file(path: Path, text: str) -> None:

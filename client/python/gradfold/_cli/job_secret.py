@@ -17,7 +17,7 @@ from pathlib import Path
 
 from gradfold._cli import job_directory
 from gradfold._cli.errors import CommandError, ExitStatus
-from gradfold._cli.record import Record
+from gradfold._cli.record import Record, unique
 from gradfold._util import env, programs
 
 _CHARACTERS_MIN = 32
@@ -74,6 +74,35 @@ def forget_job(directory: Path) -> None:
     """Removes the secret and the members, so that the next first command begins without them."""
     (directory / _FILE).unlink(missing_ok=True)
     Record.remove(directory)
+
+
+def inherit_job(directory: Path, others: list[Path]) -> None:
+    """Copies the newest record and secret that this member may have saved under another host name.
+
+    Without them, it would train from the checkpoints in its remote home although other machines
+    have continued. If the host is a further machine instead, it gets its own id when it meets the
+    member whose record it has copied.
+
+    Args:
+        others: The directories that the other hosts of the home have for the job.
+    """
+    own = Record.load(directory)
+    records = {path: Record.load(path) for path in [directory, *others]}
+    candidates = [
+        path
+        for path, record in records.items()
+        if record.run and (not own.run or record.id == own.id)
+    ]
+    newest = max(candidates, key=Record.saved_time, default=directory)
+    secret = stored(newest)
+    if newest == directory or not secret:
+        return
+    if secret != stored(directory) and hash_with(secret, "history") in _history(directory):
+        return  # this host has deleted that training, or has replaced its secret
+    hashes = unique([*_history(directory), *_history(newest)])
+    job_directory.write_file(directory / _HISTORY_FILE, "\n".join(hashes) + "\n")
+    job_directory.write_file(directory / _FILE, f"{secret}\n")
+    records[newest].save(directory)
 
 
 def stored_or_new(directory: Path) -> str:

@@ -18,6 +18,7 @@ from gradfold._cli.errors import CommandError
 from gradfold._cli.record import SHOWN_ADDRESSES, OtherMember, Record, unique
 from gradfold._client.client import Client
 from gradfold._client.ffi import CData, Struct, ffi, lib, to_str
+from gradfold._util import env
 
 logger = logging.getLogger(__name__)
 
@@ -134,7 +135,7 @@ class Member(Presence):
     Attributes:
         record: Follows the members that come and go, and this machine's address.
         detours: Addresses that the workers need beside their own server.
-        is_deleted: The job that this machine had was deleted.
+        has_joined: The machine may train, and other machines may use its server.
     """
 
     def __init__(
@@ -151,7 +152,8 @@ class Member(Presence):
     ) -> None:
         self.record = record
         self.detours = ""
-        self.is_deleted = False
+        self.has_joined = False
+        self._deletion_time: float | None = None
         self._directory = directory
         self._listen_address = listen_address
         self._named_members = named_members.split(",") if named_members else []
@@ -164,7 +166,6 @@ class Member(Presence):
         self._wait_reason = self._logged_wait_reason = ""
         self._wait_reason_time = time.monotonic()
         self._quiet_time = time.monotonic() + (_FOLDER_SECONDS if arguments["folder"] else 0)
-        self._has_joined = threading.Event()
         self._may_start = threading.Event()
         record.save(directory)  # for `gradfold join-command`
         self._saved = record
@@ -174,6 +175,7 @@ class Member(Presence):
             ",".join([local_address, *self._named_members]),
             token,
             address=record.address.encode(),
+            id=record.id,
             has_joined_before=record.has_joined,
             known=ffi.new("gf_member_info[]", known),
             n_known=len(known),
@@ -182,8 +184,23 @@ class Member(Presence):
         )
 
     @property
-    def has_joined(self) -> bool:
-        return self._has_joined.is_set()
+    def is_replaced(self) -> bool:
+        """True if a later training of the job's name has reached this machine's server."""
+        return isinstance(self._failure, errors.NotFound)
+
+    @property
+    def is_deleted(self) -> bool:
+        """True if the training that this machine had was deleted."""
+        return self._deletion_time is not None or self.is_replaced
+
+    def check_is_not_deleted(self, seconds: float) -> None:
+        """Raises CommandError if the machine has known of a deletion for this time."""
+        deletion_time = self._deletion_time
+        if deletion_time is not None and time.monotonic() >= deletion_time + seconds:
+            raise CommandError(
+                f"cannot continue job '{self._job}': it was deleted. Run the command again to "
+                "begin a new training, which gets a new secret"
+            )
 
     @property
     def has_state_of_join_command(self) -> bool:
@@ -202,15 +219,18 @@ class Member(Presence):
                 "reach another member, or be started with --continue-alone"
             )
         elif not self.has_joined:
-            logger.info("until this machine has joined, a worker can only load the job's result")
+            logger.info("until this machine has joined, a worker can only load a checkpoint")
 
     def _explain(self, failure: Exception) -> str:
         text = super()._explain(failure)
+        if self.is_replaced:
+            return f"{text}. Run the command again to continue that training with a new secret"
         if not isinstance(failure, errors.Conflict):
             return text
         return (
-            f"{text}. To discard this machine's training, run `gradfoldctl delete {self._job}` "
-            "here, and then this command again"
+            f"{text}. This machine may have the only copy of its training, so first save it with "
+            f"`gradfoldctl export --allow-older {self._job} FILE`. To join the other training, "
+            f"then run `gradfoldctl delete {self._job}` here, and this command again"
         )
 
     # -- The thread that polls --
@@ -234,15 +254,15 @@ class Member(Presence):
     def _take_status(self, status: CData) -> None:
         super()._take_status(status)
         others = list(status.others[0 : status.n_others])
-        has_joined = status.stage != lib.GF_STAGE_WAITING
         self.detours = to_str(status.detours)
-        self.is_deleted = bool(status.is_deleted)
+        if not status.is_deleted:
+            self._deletion_time = None
+        elif self._deletion_time is None:
+            self._deletion_time = time.monotonic()
         self._has_result = bool(status.has_result)
         self._update_record(status, others)
-        if has_joined:
-            self._has_joined.set()
-        else:
-            self._log_wait(self._explain_wait(status, others))
+        self.has_joined = status.stage != lib.GF_STAGE_WAITING
+        self._log_wait(self._explain_wait(status, others))
         if status.stage >= lib.GF_STAGE_JOINED:
             self._log_changes(others)
         if status.may_start:
@@ -250,7 +270,7 @@ class Member(Presence):
 
     def _update_record(self, status: CData, others: list[CData]) -> None:
         """What a waiting machine hears may be about a different job, so it is not remembered."""
-        record = self.record
+        record = dataclasses.replace(self.record, id=status.id)
         if not status.run:  # nothing on the disk belongs to an earlier command
             record = dataclasses.replace(record, join_commands=[], has_joined=False)
         is_confirmed = self._join_command and not status.is_join_command_new
@@ -288,18 +308,42 @@ class Member(Presence):
 
     def _explain_wait(self, status: CData, others: list[CData]) -> str:
         """Returns what the machine is waiting for, or "" if the user need not know."""
-        is_first_start = not self._named_members and not status.run
+        if status.is_run_lost:
+            return (
+                "this machine's server has lost the job, and no other machine has brought it back. "
+                "If no member, worker or checkpoint folder has the model any more, stop this "
+                f"command and run `gradfoldctl delete {self._job}`, so that a new training gets a "
+                "new secret"
+            )
         is_result_in_reach = status.has_result or any(
             other.is_reached and other.stage != lib.GF_STAGE_WAITING for other in others
         )
         is_loading_result = status.may_start and is_result_in_reach
-        if is_first_start or is_loading_result:
+        if self.has_joined or is_loading_result:
             return ""
-        missed = unique([to_str(other.address) for other in others if other.is_missed])
-        present = unique([to_str(other.address) for other in others if other.stage])
-        tried = unique([*self._named_members, *missed, *(to_str(o.address) for o in others)])
-        silent = [address for address in tried if address not in present]
+        holders = _addresses_of([other for other in others if other.holds_job])
+        if holders and not self.record.has_joined and not status.is_join_command_new:
+            return (
+                f"the machines at {', '.join(holders)} have the job, but are not training yet. "
+                "Their logs say what they are waiting for"
+            )
+        if not self._named_members and not status.run:  # the job's first start
+            return ""
+        missed = _addresses_of([other for other in others if other.is_missed])
+        present = _addresses_of([other for other in others if other.stage])
+        returned = _addresses_of(
+            [other for other in others if other.stage and other.was_in_last_step]
+        )
+        replaced = [address for address in missed if address in present and address not in returned]
+        waiting = [address for address in present if address not in replaced]
+        own = [self.record.address]
+        if status.names_itself and len(self._named_members) == 1:
+            own += self._named_members
+        tried = unique([*self._named_members, *missed, *_addresses_of(others)])
+        silent = [address for address in tried if address not in present + own]
         facts = []
+        if status.names_itself and not status.run:
+            facts.append(f"{env.SERVER} or --server names this machine itself")
         if silent:
             facts.append(f"no machine answers at {', '.join(silent[:SHOWN_ADDRESSES])}")
         if silent and (os.environ.get("https_proxy") or os.environ.get("HTTPS_PROXY")):
@@ -313,11 +357,17 @@ class Member(Presence):
             )
         if status.refusal[0] != b"\0":
             facts.append(to_str(status.refusal))
-        if present:
-            facts.append(f"the machines at {', '.join(present)} are not training yet")
+        if replaced:
+            facts.append(f"the machines at {', '.join(replaced)} have returned without their disks")
+        if waiting:
+            facts.append(f"the machines at {', '.join(waiting)} are not training yet")
+        if not facts:
+            facts.append("no other machine answers")
         return f"{', and '.join(facts)}. {self._advice(status, missed)}"
 
     def _advice(self, status: CData, missed: list[str]) -> str:
+        if status.names_itself and not status.run:
+            return f"To begin a new job, its first machine must omit {env.SERVER} and --server"
         if status.is_join_command_new or not status.run:
             advice = (
                 "Check that the ports of the join command are open, that any proxy in between "
@@ -372,6 +422,10 @@ class Member(Presence):
                 "others when they answer again. If they have also continued, the state with more "
                 "steps is used"
             )
+
+
+def _addresses_of(members: list[CData]) -> list[str]:
+    return unique([to_str(member.address) for member in members])
 
 
 def _info_of(other: OtherMember) -> dict[str, object]:

@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import json
 import os
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -33,6 +34,8 @@ class Record:
     """The content of members.json.
 
     Attributes:
+        id: By which the other members know this machine; 0: it has none yet. It is kept here, so
+            that no machine is taken for a member of whose last step it knows nothing.
         address: Where other machines reach this machine's server; "": it has never listened.
         is_address_given: The address is that of --public-address, and is never replaced.
         has_address: False if the machine has no address at which its server listens.
@@ -44,6 +47,7 @@ class Record:
         run: The id of the last training that the machine's server has had; 0: there was none.
     """
 
+    id: int = 0
     address: str = ""
     is_address_given: bool = False
     has_address: bool = False
@@ -62,7 +66,8 @@ class Record:
             content = json.loads(path.read_text("utf-8"))
             others = [_other_of_json(other) for other in content.pop("others")]
             run = int(content.pop("run"), 16)
-            return cls(**content, run=run, others=others)
+            own_id = int(content.pop("id"), 16)
+            return cls(**content, id=own_id, run=run, others=others)
         except FileNotFoundError:
             return cls()
         except (ValueError, TypeError, KeyError, AttributeError) as error:
@@ -75,6 +80,7 @@ class Record:
         """Raises OSError. An older file is then emptied: it may say that the machine was alone."""
         content = dataclasses.asdict(self)
         content["run"] = f"{self.run:x}"  # gradfoldctl cannot read integers above 2^63
+        content["id"] = f"{self.id:x}"
         for other in content["others"]:
             other["id"] = f"{other['id']:x}"
             other["folder"] = f"{other['folder']:x}"
@@ -86,8 +92,23 @@ class Record:
             raise
 
     @staticmethod
+    def exists(directory: Path) -> bool:
+        return (directory / _FILE).exists()
+
+    @staticmethod
+    def saved_time(directory: Path) -> float:
+        return (directory / _FILE).stat().st_mtime
+
+    @staticmethod
     def remove(directory: Path) -> None:
         (directory / _FILE).unlink(missing_ok=True)
+
+    def move_to(self, address: str) -> None:
+        """The old address is tried, too: this disk may be a copy of one that still trains there."""
+        is_known = any(other.address == self.address for other in self.others)
+        if self.run and self.address != address and not is_known:
+            self.others.append(OtherMember(self.id, self.address, False, 0, False, time.time()))
+        self.address = address
 
     def members_of_last_step(self) -> list[str]:
         return unique([other.address for other in self.others if other.was_in_last_step])

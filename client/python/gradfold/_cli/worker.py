@@ -47,6 +47,7 @@ logger = logging.getLogger(__name__)
 _POLL_SECONDS = 0.5
 _STOP_SECONDS = 5.0  # time from SIGTERM to SIGKILL
 _LAST_STEP_SECONDS = 20.0  # most engines kill a task 30 s after SIGTERM
+_DELETION_SECONDS = 5.0  # time for the workers of a deleted job to end with their own message
 _JOINING_SECONDS = 50.0  # a worker that has joined no job by then is named in a warning
 _OWN_TOKEN_TIME = "36500d"  # the token of the command's own workers must outlast any training
 _COUNT_GPUS = "import torch; print(torch.cuda.device_count() if torch.cuda.is_available() else 0)"
@@ -470,7 +471,7 @@ def _note_address(args: argparse.Namespace, listen_address: str, record: Record)
     others = [*(args.server or "").split(","), *(other.address for other in record.others)]
     address = args.public_address or own_address.guess(listen_address, others)
     _, port = addresses.split(listen_address)
-    record.address = address or addresses.joined(socket.gethostname(), port)
+    record.move_to(address or addresses.joined(socket.gethostname(), port))
     record.has_address = address is not None
     record.is_address_given = bool(args.public_address)
 
@@ -484,9 +485,12 @@ def _open_member(
         _note_address(args, server.listen_address, record)
         record.listen = join_command.listen_for_others(args.listen or "", server.listen_address)
         record.words = _words_for_others(args)
+    run_in_folder = 0
+    if os.environ[env.CHECKPOINT_DIR]:
+        run_in_folder = folder.find_run(os.environ[env.CHECKPOINT_DIR], args.job)
     run = record.run
-    if not run and not args.checkpoint_dir and os.environ[env.CHECKPOINT_DIR]:
-        run = folder.find_run(os.environ[env.CHECKPOINT_DIR], args.job)  # the home is this disk
+    if not run and not args.checkpoint_dir:  # a remote home counts as this machine's disk
+        run = run_in_folder
     return Member(
         args.job,
         directory.path,
@@ -497,6 +501,8 @@ def _open_member(
         job_secret.root_token(server.identity),
         record,
         run=run,
+        is_run_in_folder=run != 0 and run == run_in_folder,
+        is_secret_new=not record.run or job_secret.stored(directory.path) != server.secret,
         has_given_secret=has_given_secret,
         folder=_folder_id(args, directory),
         continues_alone=args.continue_alone,
@@ -512,7 +518,22 @@ def _check_is_not_stale(args: argparse.Namespace, directory: Path) -> None:
             f"{', '.join(others)} took part in its last step, and may have continued training. If "
             "they are permanently lost, add --continue-alone"
         )
-    Record.remove(directory)
+
+
+def _prepare_directory(
+    args: argparse.Namespace, directory: JobDirectory, given_secret: str | None
+) -> None:
+    """Discards a secret that would otherwise open a later training than its own."""
+    path, checkpoints = directory.path, os.environ[env.CHECKPOINT_DIR]
+    job_secret.inherit_job(path, job_directory.of_other_hosts(directory))
+    run = Record.load(path).run
+    if run and checkpoints and folder.is_run_deleted(checkpoints, args.job, run):
+        job_secret.forget_job(path)
+    if given_secret:
+        job_secret.check_is_not_replaced(path, given_secret)
+    if not args.listen and Record.exists(path):
+        _check_is_not_stale(args, path)
+        job_secret.forget_job(path)  # only a member notices when its training is deleted
 
 
 def _check_server(job: str, server: JobServer) -> None:
@@ -559,11 +580,11 @@ def _train_with_server(
     args: argparse.Namespace,
     server: JobServer,
     presence: Presence,
-    check_presence: Callable[[], None],
+    check_presence: Callable[[list[Worker]], None],
     other_servers: str,
 ) -> int:
     def check(running: list[Worker]) -> None:
-        check_presence()
+        check_presence(running)
         is_saving = any(worker.has_reported(Report.FINISHED) for worker in running)
         if not is_saving:
             _check_server(args.job, server)
@@ -581,17 +602,18 @@ def _train_as_member(
 ) -> int:
     offer = _JoinCommandOffer(args, directory, own, server.secret)
 
-    def check_member() -> None:
+    def check_member(running: list[Worker]) -> None:
         own.check()
+        is_saving = any(
+            worker.has_reported(Report.FINISHED) or worker.has_reported(Report.LOOP_FINISHED)
+            for worker in running
+        )
+        if is_secret_old and not is_saving:
+            own.check_is_not_deleted(_DELETION_SECONDS if running else 0)
         offer.update()
 
     def check_before_start() -> None:
-        if own.is_deleted and is_secret_old:
-            raise CommandError(
-                f"cannot continue job '{args.job}': it was deleted. Run the command again to begin "
-                "a new training, which gets a new secret"
-            )
-        check_member()
+        check_member([])
         _check_server(args.job, server)
 
     own.wait_until_start(check_before_start)
@@ -610,10 +632,14 @@ def _run_with_server(args: argparse.Namespace, given_secret: str | None) -> int:
         )
     _forget_credentials()
     directory = _job_directory(args)
-    if given_secret:
-        job_secret.check_is_not_replaced(directory.path, given_secret)
     listen = args.listen and own_address.usable_listen_option(args.listen)
-    server = JobServer(directory, args.job, given_secret, listen)
+    server = JobServer(
+        directory,
+        args.job,
+        given_secret,
+        listen,
+        lambda: _prepare_directory(args, directory, given_secret),
+    )
     action = "started a server" if server.is_own else "using the running server"
     address = server.listen_address or server.local_address
     logger.info("%s at %s, which keeps the job in %s", action, address, directory.server_path)
@@ -622,7 +648,6 @@ def _run_with_server(args: argparse.Namespace, given_secret: str | None) -> int:
     if server.listen_address:
         presence = _open_member(args, directory, server, given_secret is not None)
     else:
-        _check_is_not_stale(args, directory.path)
         job_secret.store(directory.path, server.secret)
         logger.info("no other machine can join. To allow that, add --listen 0.0.0.0:7433")
         presence = Presence(args.job, server.local_address, job_secret.root_token(server.identity))
@@ -631,7 +656,7 @@ def _run_with_server(args: argparse.Namespace, given_secret: str | None) -> int:
         if isinstance(presence, Member):
             status = _train_as_member(args, directory.path, server, presence, not given_secret)
         else:
-            status = _train_with_server(args, server, presence, presence.check, "")
+            status = _train_with_server(args, server, presence, lambda _: presence.check(), "")
         seconds = None
     finally:
         _leave_server(server, presence, seconds)
@@ -652,11 +677,15 @@ def _leave_server(server: JobServer, presence: Presence, seconds: float | None) 
             presence.close()
             if seconds is None:
                 server.wait()
+        elif presence.is_replaced:  # the server offers a later training under the old secret
+            server.stop()
+            server.wait(seconds)
         elif presence.has_joined:
             presence.note_end_of_workers()  # the other machines hear of that until the server ends
             server.wait(seconds)
-        else:  # a second command of this machine may still use the server
+        else:  # no other machine needs the server of a waiting member
             presence.close()
+            server.stop_unless_shared()
             server.wait(seconds)
 
 

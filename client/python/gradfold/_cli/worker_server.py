@@ -5,7 +5,7 @@
 2. Another command for the job finds the file locked, and uses that server.
 3. Each command keeps a connection while its workers run: see member.py.
 4. The server stops by itself when nobody needs it. It does not end with the command, because
-   workers on other machines may still use it.
+   workers on other machines may still use it. Only a command that knows better stops it at once.
 
 The server always wants a token. Other users of the machine, and tunnels that end at 127.0.0.1,
 could otherwise read the weights. Its key follows from the job's secret.
@@ -18,6 +18,7 @@ import os
 import signal
 import subprocess
 import time
+from collections.abc import Callable
 
 from gradfold import errors
 from gradfold._cli import job_directory, job_secret
@@ -41,6 +42,7 @@ class JobServer:
     Args:
         given_secret: None for the stored one, or else a new one.
         listen: The address for other machines, as for gradfoldd.
+        prepare: Is called under the lock before a server starts, and may change the stored secret.
 
     Attributes:
         secret: The job's secret.
@@ -52,18 +54,26 @@ class JobServer:
     """
 
     def __init__(
-        self, directory: JobDirectory, job: str, given_secret: str | None, listen: str | None
+        self,
+        directory: JobDirectory,
+        job: str,
+        given_secret: str | None,
+        listen: str | None,
+        prepare: Callable[[], None],
     ) -> None:
         self.log = directory.server_path / "server.log"
         self.identity = directory.server_path / job_directory.IDENTITY
         self._directory = directory
         self._job = job
+        self._prepare = prepare
         self._port_file = directory.server_path / job_directory.PORT_FILE
         self._process: subprocess.Popen[bytes] | None = None
         self._idle_seconds = _IDLE_SECONDS_WITH_LISTEN if listen else _IDLE_SECONDS
         directory.server_path.mkdir(0o700, parents=True, exist_ok=True)
         self._lock_path = directory.server_path / "server.lock"
         self._lock = open(self._lock_path, "a+b")  # stays open: the directory may be deleted
+        self._commands_lock = open(directory.server_path / "server.commands", "a+b")
+        fcntl.flock(self._commands_lock, fcntl.LOCK_SH)  # tells other commands of this one
 
         deadline = time.monotonic() + _FIND_SECONDS
         while True:
@@ -112,6 +122,21 @@ class JobServer:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(seconds)
 
+    def stop(self) -> None:
+        """Stops a server that this command has started, whoever still uses it."""
+        if self._process:
+            self._process.send_signal(signal.SIGINT)
+
+    def stop_unless_shared(self) -> None:
+        """Like stop(), unless a second command of this machine uses the server."""
+        if not self._process:
+            return
+        try:
+            fcntl.flock(self._commands_lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return
+        self.stop()
+
     def disconnect(self) -> None:
         """Closes the connection that has kept the server from stopping since its start."""
         self._client.close()
@@ -123,6 +148,7 @@ class JobServer:
             except BlockingIOError:
                 return
             self._port_file.unlink(missing_ok=True)
+            self._prepare()
             # Under the lock, two commands that start together cannot generate two secrets.
             self.secret = given_secret or job_secret.stored_or_new(self._directory.path)
             job_secret.make_identity(self.identity, self.secret, self._job)

@@ -37,3 +37,15 @@ def find_run(directory: str, job: str) -> int:
     arguments = os.fsencode(directory), job.encode(), python(), run
     errors.checked(lib.gf_checkpoint_find_run, *arguments)
     return int(run[0])
+
+
+def is_run_deleted(directory: str, job: str, run: int) -> bool:
+    """Returns whether the folder notes the deletion of this training.
+
+    Raises:
+        InvalidArgument: The folder cannot be listed.
+    """
+    is_deleted = ffi.new("bool *")
+    arguments = os.fsencode(directory), job.encode(), python(), run, is_deleted
+    errors.checked(lib.gf_checkpoint_is_run_deleted, *arguments)
+    return bool(is_deleted[0])
