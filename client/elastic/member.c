@@ -187,13 +187,13 @@ static bool is_result_offered(gf_member *member)
     return false;
 }
 
-/* Finds a member by its id, because it may have returned with a new address. One that waits without
- * a run was stopped before its workers got a state, or has lost it. NULL: the member is absent. */
+/* Finds a member by its id, because it may have returned with a new address. One without a run was
+ * stopped before its workers got a state, or has lost that. NULL: the member is absent. */
 static const struct roster_entry *find_returned(gf_member *member, uint64_t id)
 {
     entry_each (entry, member) {
-        const bool waits_without_run = entry->info.stage == GF_STAGE_WAITING && entry->run == 0;
-        if (entry->info.id == id && (is_present_with_same_run(member, entry) || waits_without_run))
+        const bool has_no_run = entry->info.stage != GF_STAGE_ABSENT && entry->run == 0;
+        if (entry->info.id == id && (is_present_with_same_run(member, entry) || has_no_run))
             return entry;
     }
     return NULL;

@@ -56,7 +56,7 @@ typedef struct gf_member_args {
      * the server has no run, as after the loss of the server's directory. */
     uint64_t run;
     bool is_run_in_folder; /* the workers' checkpoint folder has files of `run` */
-    bool is_secret_new;    /* the machine has not had `run` under the present secret */
+    bool is_secret_new;    /* the machine was last a member with a different secret, or never */
     /* The machine last joined with other addresses or another secret, or has never joined. So a
      * state on its disk may belong to an earlier job of the same name. */
     bool is_join_command_new;

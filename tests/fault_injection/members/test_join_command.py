@@ -109,6 +109,31 @@ def test_two_jobs_with_one_secret_follow_each_other_on_one_port(tmp_path):
         expect_status_0([first, second])
 
 
+def test_a_machine_that_names_itself_says_that_the_first_machine_must_not(cluster):
+    only = cluster.add()
+    variables = [f"GRADFOLD_SERVER={only.endpoint}", f"GRADFOLD_SECRET={'5' * 32}"]
+    only.run([*variables, *cluster.first_command()])
+    only.wait_for(f"{WAITS}.*names this machine itself. .*must omit GRADFOLD_SERVER")
+    assert "no machine answers" not in only.output()
+    only.process.terminate()
+    assert only.status() == 143 and not only.processes()
+
+
+def test_a_joiner_that_leaves_is_not_taken_for_the_first_machine(cluster):
+    first, leaving, staying = cluster.add(), cluster.add(), cluster.add()
+    first.run([*cluster.first_command()[: -len(cluster.program)], "sleep", "600"])
+    join_command = [*first.printed_join_command()[:-2], *cluster.program]
+    for machine in leaving, staying:
+        machine.run(join_command)
+    staying.wait_for_members([first, leaving])
+    first.kill()
+    staying.wait_for(f"the machine at {first.endpoint} is lost")
+    leaving.process.terminate()
+    assert leaving.status() == 143
+    first.run(cluster.first_command())
+    cluster.expect_oracle([first, staying])
+
+
 # -- The address in the join command --------------------------------------------------------------
 
 

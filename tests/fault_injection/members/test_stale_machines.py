@@ -5,6 +5,7 @@ tests/simulation/elastic/machines.c has many more histories.
 
 import re
 import shlex
+import shutil
 import signal
 
 import mounts
@@ -35,6 +36,20 @@ def expect_no_training(machine):
     )
 
 
+def with_remote_home(machine, words):
+    variables = mounts.imitate(machine.folder / "home", mounts.NFS)
+    variables["HOME"] = machine.folder / "home"
+    return [*(f"{name}={value}" for name, value in variables.items()), *words]
+
+
+def reboot_under_new_name(machine):
+    """Erases the server's directory of a remote home."""
+    machine.kill()
+    (temporary,) = machine.folder.glob("gradfold-workers-*")
+    shutil.rmtree(temporary)
+    machine.shell("hostname $(hostname)-next")
+
+
 def test_a_machine_that_was_lost_in_step_0_waits(tmp_path):
     with Cluster(tmp_path, seconds=1) as cluster:
         first, second = cluster.add(), cluster.add()
@@ -48,8 +63,21 @@ def test_a_machine_that_was_lost_in_step_0_waits(tmp_path):
         expect_no_training(first)
 
 
-def test_two_machines_wait_for_the_third_of_their_last_step(cluster):
-    *office, rented = cluster.start([cluster.add() for _ in range(3)])
+@pytest.mark.parametrize("disks", ["empty", "copies of a running member"])
+def test_two_machines_wait_for_the_third_of_their_last_step(cluster, disks):
+    first, second, rented = cluster.add(), cluster.add(), cluster.add()
+    office = [first, second]
+    join_command = first.run(cluster.first_command()).train(3).printed_join_command()
+    if disks != "empty":
+        first.signal_all(signal.SIGSTOP)
+        for machine in second, rented:
+            state = ".local/state/gradfold-workers"
+            shutil.copytree(first.folder / state, machine.folder / state)
+        first.signal_all(signal.SIGCONT)
+    for machine in second, rented:
+        machine.run(join_command)
+    for machine in second, rented:
+        machine.train()
     for machine in office:
         machine.wait_for_members([rented])
     cluster.partition(office)
@@ -71,9 +99,7 @@ def test_a_checkpoint_folder_that_the_others_lack_proves_nothing(cluster, tmp_pa
     other, stale = cluster.add(), cluster.add()
     join_command = other.run(cluster.first_command()).printed_join_command()
     if folder == "remote home":
-        variables = mounts.imitate(stale.folder / "home", mounts.NFS)
-        variables["HOME"] = stale.folder / "home"
-        join_command = [*(f"{name}={value}" for name, value in variables.items()), *join_command]
+        join_command = with_remote_home(stale, join_command)
     else:
         join_command = with_options(join_command, "--checkpoint-dir", tmp_path)
     stale.run(join_command).train(3).kill()
@@ -100,9 +126,65 @@ def test_a_new_join_command_that_reaches_nobody_leaves_an_earlier_job_alone(clus
     cluster.heal()
     assert old.run(join_command).status() == 1
     step = cluster.steps if is_finished else r"\d+"
-    old.wait_for(f"different training.*has saved step {step}\\..*`gradfoldctl delete {JOB}`")
+    old.wait_for(f"different training.*has saved step {step}\\..*ctl export.*ctl delete {JOB}`")
     old.shell(f"gradfoldctl delete {JOB}")
     cluster.expect_oracle([new, old.run(join_command).train()])
+
+
+def test_a_remote_home_returns_under_a_new_name_and_repeats_no_step(cluster):
+    workstation, rented = cluster.add(), cluster.add()
+    workstation.run(with_remote_home(workstation, cluster.first_command()))
+    rented.run(workstation.printed_join_command()).train(3).kill()
+    workstation.wait_for("this machine is now the only member")
+    workstation.train(8).process.terminate()
+    assert workstation.status() == 143
+    last_step, _ = workstation.step_times()[-1]
+    reboot_under_new_name(workstation)
+    # Only the home has the last steps, and the script needs a while to load them.
+    program, gate = cluster.program, cluster.folder / "loaded"
+    script = f"until test -e {gate}; do sleep 0.1; done; exec {shlex.join(map(str, program))}"
+    workstation.run([*workstation.words[: -len(program)], "sh", "-c", script])
+    workstation.wait_for("starting the worker")
+    rented.run(rented.words).wait_for(WAITS)
+    assert "starting the worker" not in rented.output()
+    gate.touch()
+    first_step, _ = rented.train().step_times()[0]
+    assert first_step >= last_step
+
+    # Now each machine is in the other's last step.
+    workstation.wait_for_members([rented])
+    cluster.partition([rented])
+    rented.kill()
+    reboot_under_new_name(workstation)
+    cluster.heal()
+    cluster.expect_oracle([workstation.run(workstation.words), rented.run(rented.words)])
+
+
+def test_a_stale_remote_home_waits_under_a_new_name(cluster):
+    workstation, rented = cluster.add(), cluster.add()
+    workstation.run(with_remote_home(workstation, cluster.first_command()))
+    rented.run(workstation.printed_join_command()).train(3)
+    reboot_under_new_name(workstation)
+    finish_on(cluster, rented)
+    workstation.run(workstation.words)
+    workstation.wait_for(f"{WAITS}.*The machines at {rented.endpoint} took part")
+    expect_no_training(workstation)
+
+
+def test_a_replaced_first_machine_does_not_begin_anew(cluster):
+    first, second = cluster.add(), cluster.add()
+    command = [f"GRADFOLD_SECRET={'5' * 32}", *cluster.first_command()]
+    first.run(command)
+    second.run([f"GRADFOLD_SERVER={first.endpoint}", *command]).train(3)
+    first.signal_all(signal.SIGSTOP)
+    second.kill()
+    first.kill()
+    first.erase_disk()
+    second.run(second.words).wait_for(WAITS)
+    first.run(command).wait_for(f"{WAITS}.*{second.endpoint} have the job")
+    second.wait_for(f"{WAITS}: the machines at {first.endpoint} have returned without their disks")
+    expect_no_training(first)
+    assert "delete" not in first.output() + second.output()
 
 
 def test_each_join_command_that_was_answered_stays_valid(cluster):

@@ -127,8 +127,7 @@ static gf_member *open_member(const struct machine *machine)
 {
     char servers[sizeof machine->address + sizeof machine->line];
     const bool has_line = machine->line[0] != '\0';
-    const bool is_secret_new =
-        machine->record.run == 0 || machine->record.secret != machine->secret;
+    const bool is_secret_new = machine->record.secret != machine->secret;
     const gf_options options = {.size = sizeof options, .insecure = true};
     const gf_member_args args = {.size = sizeof args,
                                  .job = JOB,
@@ -155,6 +154,8 @@ static gf_member *open_member(const struct machine *machine)
 static void update_record(struct machine *machine, const gf_member_status *status)
 {
     struct record_of_machine *record = &machine->record;
+    if (record->id != status->id)
+        tell("machine %u has the id %" PRIx64, machine->number, status->id);
     record->id = status->id;
     if (status->is_join_command_new)
         return;
@@ -746,9 +747,10 @@ static void play_return_of_all(void)
     struct machine *last = pass_job_along();
     if (has_result(last))
         return;
+    const bool has_checkpoint = host_training(host_of(last)) != NULL;
     lose_power(last);
     machine_each (machine)
-        if (machine != last && any_below(3) == 0)
+        if (has_checkpoint && machine != last && any_below(3) == 0)
             erase_server_state(machine);
     restart_in_any_order(NULL);
     machine_each (machine)
@@ -764,6 +766,7 @@ static void play_copies_of_first(void)
     await_state_on(machines);
     for (struct machine *copy = machines + 1; copy <= last; copy++) {
         copy_disk(copy, machines);
+        task_sleep(MS + any_below(SECOND)); /* the time of its start tells a server from its copy */
         join_through(copy, machines);
     }
     machine_each (machine)

@@ -502,7 +502,7 @@ def _open_member(
         record,
         run=run,
         is_run_in_folder=run != 0 and run == run_in_folder,
-        is_secret_new=not record.run or job_secret.stored(directory.path) != server.secret,
+        is_secret_new=not record.id or job_secret.stored(directory.path) != server.secret,
         has_given_secret=has_given_secret,
         folder=_folder_id(args, directory),
         continues_alone=args.continue_alone,
