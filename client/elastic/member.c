@@ -168,6 +168,15 @@ static uint64_t run_of_others(gf_member *member)
     return 0;
 }
 
+/* A member that has only loaded the folder misses nobody. It waits for the first machine instead. */
+static bool does_holder_miss_member(gf_member *member)
+{
+    entry_each (entry, member)
+        if (holds_job(member, entry) && entry->heard_depth < HEARD_DEPTH_MAX)
+            return true;
+    return false;
+}
+
 static bool is_result_on_other_member(gf_member *member)
 {
     entry_each (entry, member)
@@ -206,8 +215,6 @@ static const struct roster_entry *find_returned(gf_member *member, uint64_t id)
 static uint32_t count_heard_depth(gf_member *member)
 {
     uint32_t depth = HEARD_DEPTH_MAX;
-    if (disk_run(member) != 0 && !member->args.has_joined_before) /* its last step is unknown */
-        return 0;
     if (must_load_folder(member))
         return 0;
     entry_each (entry, member) {
@@ -242,18 +249,17 @@ static bool shares_folder_with_all(gf_member *member)
     return member->args.folder != 0;
 }
 
-/* With the secret of this disk's run, new addresses lead to the same job if a machine there waits
- * for it, as one does that replaces the first machine. */
-static bool is_awaited_at_named_address(const gf_member *member)
+/* With the secret of this disk's run, new addresses lead to the same job unless they have another
+ * run. A machine that replaces the first one has none yet. */
+static bool is_same_job_at_named_address(const gf_member *member)
 {
     if (member->args.is_secret_new)
         return false;
     server_each (server, member->job.servers) {
         const bool is_named = !server->is_learned && server != own_server(member);
-        const bool waits =
-            server->state == SERVER_ANSWERS && server->report.stage == GF_STAGE_WAITING;
+        const bool answers = server->state == SERVER_ANSWERS;
         const uint64_t run = server_live_run(&member->job, server);
-        if (is_named && waits && (run == 0 || run == disk_run(member)))
+        if (is_named && answers && (run == 0 || run == disk_run(member)))
             return true;
     }
     return false;
@@ -291,8 +297,8 @@ static bool may_train_on_own_state(gf_member *member)
         return false;
     if (is_result_on_other_member(member) && !member->roster.own.has_result)
         return false;
-    /* A machine without a past of its own leaves the decision to the members that have the job. */
-    const bool is_first = !has_join_command(member) && run_of_others(member) == 0;
+    /* A machine without a past of its own must not continue a state that its holder doubts. */
+    const bool is_first = !has_join_command(member) && !does_holder_miss_member(member);
     /* The first machine begins the job. But with a given secret, this disk may replace a lost one,
      * whose address the other members still try. */
     if (disk_run(member) == 0)
@@ -332,7 +338,7 @@ static bool decide_on_joining(gf_member *member)
             return false;
         member->has_joined = may_train_on_own_state(member);
     }
-    const bool is_confirmed = is_result_offered(member) || is_awaited_at_named_address(member);
+    const bool is_confirmed = is_result_offered(member) || is_same_job_at_named_address(member);
     if (member->has_joined || disk_run(member) == 0 || is_confirmed)
         member->args.is_join_command_new = false;
     return true;

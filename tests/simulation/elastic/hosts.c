@@ -184,7 +184,8 @@ static void greet(struct session *session, const Gradfold__V1__Request *message)
     SET(&parts.hello, max_header_bytes, LIMIT_HEADER_BYTES);
     SET(&parts.hello, max_body_bytes, BODY_BYTES_MAX);
     SET(&parts.hello, memory_left, core_memory_left(host->rig->core));
-    SET(&parts.hello, started_us, host->started);
+    /* Clocks differ by some microseconds, which tells a server from one with a copy of its disk. */
+    SET(&parts.hello, started_us, host->started + host->number);
     SET(&parts.hello, server_id, host->disk.server_id);
     SET(&parts.hello, survives, GRADFOLD__V1__SURVIVES__SURVIVES_MACHINE);
     SET(&parts.hello, heartbeat_ms, HEARTBEAT / MS);

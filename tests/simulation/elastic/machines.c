@@ -766,7 +766,7 @@ static void play_copies_of_first(void)
     await_state_on(machines);
     for (struct machine *copy = machines + 1; copy <= last; copy++) {
         copy_disk(copy, machines);
-        task_sleep(MS + any_below(SECOND)); /* the time of its start tells a server from its copy */
+        task_sleep(any_below(2) * any_below(SECOND));
         join_through(copy, machines);
     }
     machine_each (machine)

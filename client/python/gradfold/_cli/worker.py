@@ -485,12 +485,11 @@ def _open_member(
         _note_address(args, server.listen_address, record)
         record.listen = join_command.listen_for_others(args.listen or "", server.listen_address)
         record.words = _words_for_others(args)
-    run_in_folder = 0
-    if os.environ[env.CHECKPOINT_DIR]:
-        run_in_folder = folder.find_run(os.environ[env.CHECKPOINT_DIR], args.job)
-    run = record.run
-    if not run and not args.checkpoint_dir:  # a remote home counts as this machine's disk
-        run = run_in_folder
+    run, run_in_folder = record.run, 0
+    checkpoints = os.environ[env.CHECKPOINT_DIR]
+    if checkpoints and (run or not args.checkpoint_dir):
+        run_in_folder = folder.find_run(checkpoints, args.job)
+        run = run or run_in_folder  # a remote home counts as this machine's disk
     return Member(
         args.job,
         directory.path,
