@@ -48,6 +48,13 @@ def test_a_job_whose_files_were_removed_does_not_pass_its_secret_on(start, tmp_p
     waiting = start(*MEMBER, *FINISHES)
     waiting.wait_for("server has lost the job")
     assert "is new" not in waiting.output()
+    elsewhere = "--state-dir", "elsewhere", "--checkpoint-dir", "bucket"
+    waiting.process.terminate()
+    assert waiting.status() == 143 and start(*elsewhere, *FINISHES).status() == 0
+    # The script stays, so the command cannot end before it has seen what the worker has loaded.
+    returned = start(*MEMBER, "sh", "-c", f"{shlex.join(FINISHES)}; sleep 600")
+    assert returned.status() == 1 and "a later training has replaced it" in returned.output()
+    assert not secrets_in(tmp_path / "home")
 
 
 def test_a_start_without_listen_ends_the_secret(start, tmp_path, old_secret):
