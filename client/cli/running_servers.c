@@ -9,6 +9,8 @@
 #include <sys/time.h>
 #include <unistd.h>
 
+#include "base/servers.h"
+
 static struct running_servers added_servers;
 
 /* Returns 0 if the address has no port. */
@@ -25,8 +27,14 @@ static bool begins_with(const char *text, const char *start)
 
 bool address_is_local(const char *address)
 {
-    return begins_with(address, "127.") || begins_with(address, "localhost") ||
-           begins_with(address, "[::1]") || begins_with(address, "unix:");
+    struct address parts;
+    struct in_addr ip;
+    if (address_read(address, &parts) != NULL)
+        return false;
+    if (inet_pton(AF_INET, parts.host, &ip) == 1)
+        return ntohl(ip.s_addr) >> 24 == IN_LOOPBACKNET;
+    return parts.path[0] != '\0' || strcmp(parts.host, "localhost") == 0 ||
+           strcmp(parts.host, "::1") == 0;
 }
 
 bool port_is_open(const char *address)

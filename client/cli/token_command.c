@@ -177,6 +177,19 @@ static enum exit_status read_token(const struct command_line *line,
     return status == STATUS_DONE ? read_file(path_in(folder, ROOT_TOKEN_FILE), text) : status;
 }
 
+static enum code read_pin_of_folder(const char *folder, unsigned char pin[static PIN_BYTES],
+                                    struct error *error)
+{
+    const char *path = path_in(folder, IDENTITY_FILE);
+    struct credentials *credentials =
+        credentials_new(&(struct credentials_files){.certificate = path, .key = path}, error);
+    if (credentials == NULL)
+        return error->code;
+    credentials_pin(credentials, pin);
+    credentials_free(credentials);
+    return CODE_OK;
+}
+
 /* The same order as in find_folder(), but without waiting for a server that starts. */
 static void find_own_folder(char folder[static IDENTITY_PATH_MAX])
 {
@@ -200,7 +213,14 @@ bool own_token_read(const struct running_server *server, char text[static TOKEN_
         find_own_folder(folder);
     if (token_read(path_in(folder, ROOT_TOKEN_FILE), text, NULL) != CODE_OK)
         return false;
-    return token_parse(text, &token, NULL) == CODE_OK && token.has_pin;
+    if (token_parse(text, &token, NULL) != CODE_OK || !token.has_pin)
+        return false;
+    /* With --tls-cert, the token can pin an authority, which also signs the servers of others. */
+    unsigned char own_pin[PIN_BYTES];
+    struct error error;
+    if (read_pin_of_folder(folder, own_pin, &error) != CODE_OK)
+        return false;
+    return memcmp(token.pin, own_pin, PIN_BYTES) == 0;
 }
 
 /* -- new -- */
@@ -381,19 +401,6 @@ static enum exit_status revoke_tokens(const struct command_line *line)
 }
 
 /* -- init -- */
-
-static enum code read_pin_of_folder(const char *folder, unsigned char pin[static PIN_BYTES],
-                                    struct error *error)
-{
-    const char *path = path_in(folder, IDENTITY_FILE);
-    struct credentials *credentials =
-        credentials_new(&(struct credentials_files){.certificate = path, .key = path}, error);
-    if (credentials == NULL)
-        return error->code;
-    credentials_pin(credentials, pin);
-    credentials_free(credentials);
-    return CODE_OK;
-}
 
 static enum code make_random_secrets(const char *folder, struct error *error)
 {

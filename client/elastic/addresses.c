@@ -101,6 +101,7 @@ static void redirect_link(struct loop_job *job, struct link *link, const struct 
     call_disconnect(job->client, link);
     pthread_mutex_lock(&job->client->lock);
     link->address = *address;
+    link->has_answered = false;
     snprintf(link->text, sizeof link->text, "%s", text);
     link->is_refused = false;
     pthread_mutex_unlock(&job->client->lock);

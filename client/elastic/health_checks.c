@@ -198,9 +198,20 @@ static void learn_members(struct loop_job *job, struct server_view *server,
         addresses_learn(job, result->known[i]);
 }
 
+/* The data links connect later, perhaps while a proxy answers for the restarting server. */
+static void note_first_answer(struct loop_job *job, struct server_view *server)
+{
+    pthread_mutex_lock(&job->client->lock);
+    data_link_each (link, server)
+        (*link)->has_answered = true;
+    pthread_mutex_unlock(&job->client->lock);
+}
+
 static bool take_report(struct loop_job *job, struct server_view *server,
                         const Gradfold__V1__HealthCheckResult *result)
 {
+    if (server->state != SERVER_ANSWERS)
+        note_first_answer(job, server);
     server->state = is_duplicate(job->servers, server) ? SERVER_DUPLICATE : SERVER_ANSWERS;
     server->report = (struct server_report){.run = result->job_id,
                                             .is_origin = result->is_origin,

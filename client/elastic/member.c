@@ -30,6 +30,7 @@
 #include "elastic/roster.h"
 #include "link/clock.h"
 #include "link/report.h"
+#include "tls/advice.h"
 
 enum {
     /* A running member tries a silent address again within this time. */
@@ -483,7 +484,8 @@ static const char *explain_refusal(gf_member *member)
     server_each (server, member->job.servers) {
         if (server->state != SERVER_REFUSES)
             continue;
-        if (server->fault.code != GF_UNAUTHENTICATED)
+        const bool lacks_tls = strstr(server->fault.message, TLS_IS_MISSING) != NULL;
+        if (server->fault.code != GF_UNAUTHENTICATED || lacks_tls)
             return server->fault.message;
         report(&member->refusal, GF_UNAUTHENTICATED, "%.127s has a different key",
                server->control->text);

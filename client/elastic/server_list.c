@@ -25,6 +25,7 @@ static void aim_link_like(struct loop_job *job, struct link *link, const struct 
 {
     pthread_mutex_lock(&job->client->lock);
     link->address = like->address;
+    link->has_answered = like->has_answered;
     link->lossless = like->lossless;
     memcpy(link->text, like->text, sizeof link->text);
     pthread_mutex_unlock(&job->client->lock);

@@ -174,6 +174,7 @@ gf_code client_copy_link(gf_client *client, gf_client *like, size_t index, unsig
     if (code == GF_OK && io_thread > 0)
         code = io_thread_take_link(client, io_thread, *link, error);
     (*link)->lossless = from->lossless;
+    (*link)->has_answered = from->has_answered;
     pthread_mutex_unlock(&client->lock);
     pthread_mutex_unlock(&like->lock);
     return code;

@@ -245,6 +245,7 @@ static void link_greeting_ends(struct link *link, uint64_t now_ms)
     request_free(link->greeting);
     link->greeting = NULL;
     link->server = answer;
+    link->has_answered = true;
     link->address.last_route = link->routes.is_through_proxy ? ROUTE_PROXY : ROUTE_DIRECT;
     link->is_on_this_host = link->shared || link_is_local(link);
     if ((answer.lossless && !link_begin_sections(link)) || link_change_to_unix(link, now_ms))
@@ -274,7 +275,7 @@ static void link_secure(struct link *link, uint64_t now_ms)
             return;
         }
         /* Where the server has answered before, a proxy may answer for it during a restart. */
-        if (final && link->server.server_id == 0) {
+        if (final && !link->has_answered) {
             gf_error refusal;
             report(&refusal, error.code, "%.100s: %.400s", link->text, error.message);
             requests_fail(link, false, &refusal);

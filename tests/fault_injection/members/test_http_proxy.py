@@ -166,6 +166,6 @@ def test_status_uses_the_proxy_like_a_worker(cluster, proxy, action):
     block_direct_route(pinger.machine, DIRECT_ROUTES[action])
     assert pinger.ping(proxy_url(), "no_proxy=*", verb="status")[0]
     if action == "refuses":
-        for url in proxy_url("wrong-secret"), "http://alice:wrong@secret@[/":
+        for url in proxy_url("wrong@secret"), "http://alice:wrong@secret@[/":
             has_answer, output = pinger.ping(url, verb="status")
             assert not has_answer and "proxy of https_proxy" in output and "secret" not in output

@@ -206,6 +206,10 @@ class Tokens(Case):
             logged = self.error("status", GRADFOLD_SERVER=address, GRADFOLD_CA=ca)
             self.assertIn("this server wants a token", logged)
             self.assertNotIn("start gradfoldd", logged)
+            # The root token pins the authority, so any server with its signature would get it.
+            for command in ("status", "jobs"):
+                own = {"GRADFOLD_SERVER": address, "GRADFOLDD_IDENTITY": server.identity}
+                self.assertIn("this server wants a token", self.error(command, **own))
 
     def test_pages_of_a_server_without_tls(self):
         with Server() as server:

@@ -131,8 +131,12 @@ frontend fallback
         server.kill()
         ping = pool.submit(client.ping)
         wait_until(times_out_at_the_certificate, "the certificate of the proxy")
+        weights = np.zeros(2, np.float32)  # a loop opens connections of its own
+        opening = pool.submit(gradfold.ElasticLoop, client, "job", {"w": weights}, weights, 1)
+        assert times_out_at_the_certificate() and times_out_at_the_certificate()
         server.start()
         ping.result()
+        opening.result().close()
 
 
 HTTP = {"mode tcp": "mode http", "use_backend gradfold if": "use_backend gradfold #"}

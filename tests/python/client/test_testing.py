@@ -223,7 +223,7 @@ def test_afterwards():
 
 def test_the_teardown_of_an_earlier_fixture_still_has_its_patches(tmp_path):
     tests = f"""
-import os, pathlib, pytest
+import os, pathlib, pytest, unittest.mock
 USER = {USER_VARIABLES}
 
 @pytest.fixture(autouse=True)
@@ -242,6 +242,15 @@ def test_with_the_fixture(gradfold_server):
 def test_with_its_own_changes(gradfold_server, monkeypatch):
     monkeypatch.setenv("GRADFOLD_SERVER", "changed")
     monkeypatch.setenv("GRADFOLD_TOKEN", "wrong")
+
+@pytest.fixture
+def without_monkeypatch():
+    with unittest.mock.patch.dict(os.environ, GRADFOLD_TOKEN="of a fixture"):
+        yield
+        assert os.environ["GRADFOLD_TOKEN"] == "of a fixture"
+
+def test_with_a_fixture_that_patches_differently(without_monkeypatch, gradfold_server):
+    assert "GRADFOLD_TOKEN" not in os.environ
 
 def test_afterwards():
     pass
