@@ -11,8 +11,7 @@
 #include "core/rounds/round.h"
 #include "unauthenticated/unauthenticated.h"
 
-/* How an HTTP client has connected. That decides what it must show: see route.c. The value 0 has the
- * strictest rules. */
+/* How an HTTP client has connected. That decides what it must show: see route.c. */
 enum entrance {
     ENTRANCE_WORKERS_PLAIN, /* an address of --listen, without TLS */
     ENTRANCE_WORKERS_TLS,
@@ -44,10 +43,10 @@ struct admin {
     uv_idle_t again;         /* active while libmicrohttpd has more to do at once */
     uv_timer_t wakeup;       /* the next deadline, of libmicrohttpd or of a connection */
     struct list connections; /* struct http_connection.link, by deadline */
+    struct list added;       /* struct http_connection.link, which libmicrohttpd has not started */
     unsigned n_connections;
-    enum entrance new_entrance; /* of the connection that http_add() is adding */
-    unsigned answering;         /* requests in progress */
-    uint64_t requests;          /* all requests since the start */
+    unsigned answering; /* requests in progress */
+    uint64_t requests;  /* all requests since the start */
 
     uint64_t descriptors; /* open descriptors of the process, for /metrics */
     uint64_t counted_ms;  /* when the descriptors were counted */

@@ -19,6 +19,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
+#include <unistd.h>
 
 enum {
     CONNECTION_BYTES = 16384 /* memory of one connection for its request and answer */
@@ -40,6 +41,19 @@ static void http_renew_deadline(struct admin *admin, struct http_connection *c)
     list_append(&admin->connections, &c->link);
 }
 
+/* Removes the connection with this descriptor from admin.added. Returns NULL if there is none. */
+static struct http_connection *http_take_added(struct admin *admin, int fd)
+{
+    list_each (link, &admin->added) {
+        struct http_connection *c = list_entry(link, struct http_connection, link);
+        if (c->fd == fd) {
+            list_remove(link);
+            return c;
+        }
+    }
+    return NULL;
+}
+
 /* -- Callbacks of libmicrohttpd -- */
 
 static void http_on_connection(void *context, struct MHD_Connection *connection,
@@ -49,13 +63,11 @@ static void http_on_connection(void *context, struct MHD_Connection *connection,
     struct http_connection *c = *socket_context;
     if (what == MHD_CONNECTION_NOTIFY_STARTED) {
         admin->n_connections++;
-        *socket_context = c = calloc(1, sizeof *c);
-        if (c == NULL)
-            return; /* this connection has only the idle timeout of libmicrohttpd */
-        c->fd = MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CONNECTION_FD)->connect_fd;
-        c->entrance = admin->new_entrance;
-        list_init(&c->link);
-        http_renew_deadline(admin, c);
+        const int fd =
+            MHD_get_connection_info(connection, MHD_CONNECTION_INFO_CONNECTION_FD)->connect_fd;
+        *socket_context = c = http_take_added(admin, fd);
+        if (c != NULL)
+            http_renew_deadline(admin, c);
         return;
     }
     admin->n_connections--;
@@ -92,7 +104,7 @@ static enum MHD_Result http_on_request(void *context, struct MHD_Connection *con
     (void)version;
     (void)upload;
     const struct http_connection *c = http_connection_of(connection);
-    if (c == NULL) /* there was no memory to note its entrance */
+    if (c == NULL) /* without its entrance, no rule applies to the client */
         return MHD_NO;
     if (c->entrance == ENTRANCE_EXTRA_ADDRESS)
         url = http_skip_key(url, admin->config.key);
@@ -216,6 +228,7 @@ int http_start(struct admin *admin, uv_loop_t *loop)
 {
     const struct admin_limits *limits = &admin->config.limits;
     list_init(&admin->connections);
+    list_init(&admin->added);
     admin->daemon = MHD_start_daemon(
         MHD_USE_EPOLL | MHD_USE_NO_LISTEN_SOCKET | MHD_USE_ERROR_LOG, 0, NULL, NULL,
         http_on_request, admin, MHD_OPTION_EXTERNAL_LOGGER, http_on_message, admin,
@@ -251,10 +264,17 @@ void http_drop_oldest(struct admin *admin)
 
 void http_add(struct admin *admin, int fd, const struct http_peer *peer)
 {
-    /* libmicrohttpd calls http_on_connection() during this call, or closes fd after a failure. */
-    admin->new_entrance = peer->entrance;
+    /* libmicrohttpd 0.9.75 starts a connection at once, and 1.0 in its next run. If that fails, it
+     * closes the descriptor without a call, and the entry stays until the number is used again. */
+    free(http_take_added(admin, fd));
+    struct http_connection *c = malloc(sizeof *c);
+    if (c == NULL) {
+        close(fd);
+        return;
+    }
+    *c = (struct http_connection){.fd = fd, .entrance = peer->entrance};
+    list_append(&admin->added, &c->link);
     MHD_add_connection(admin->daemon, fd, &peer->address.any, peer->address.length);
-    admin->new_entrance = ENTRANCE_WORKERS_PLAIN;
     /* A run can take long, so new connections share one. */
     uv_idle_start(&admin->again, http_on_turn);
 }
@@ -275,4 +295,6 @@ void http_close(struct admin *admin)
     uv_close((uv_handle_t *)&admin->again, http_on_closed);
     uv_close((uv_handle_t *)&admin->wakeup, http_on_closed);
     MHD_stop_daemon(admin->daemon);
+    list_each (link, &admin->added)
+        free(list_entry(link, struct http_connection, link));
 }

@@ -228,6 +228,9 @@ def test_the_server_of_the_readme_accepts_its_token(new_host):
     in_c = pasted("docs/deploy.md", "gradfold-c-dev sh -c")
     assert weights_in(host.sh(f"{line} GRADFOLD_SERVER={host.address}:7433\n{in_c}"))
     assert "c-digits" in host.sh("docker exec gradfoldd gradfoldctl status")
+    status = "docker run --rm -e GRADFOLD_SERVER -e GRADFOLD_TOKEN --entrypoint gradfoldctl"
+    variables = f"{line} GRADFOLD_SERVER={host.address}:7433"
+    assert "c-digits" in host.sh(f"{variables}\n{status} gradfoldd status")
 
 
 def test_the_server_for_tests_accepts_its_token_on_a_free_port(new_host):
