@@ -38,7 +38,7 @@ class _ChangedVariables:
 
 
 class _UndoHook(dict[str, Callable[[], None]]):
-    """Calls the function that `monkeypatch.setitem()` has stored here, when that patch is undone."""
+    """Calls the function that `monkeypatch.setitem()` has stored here, when that is undone."""
 
     def __delitem__(self, key: str) -> None:
         self.pop(key)()
