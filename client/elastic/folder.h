@@ -11,12 +11,20 @@
  *   1  a file is incomplete or damaged     it is skipped, with a warning
  *   1  the folder or a file is unreadable  the worker ends, because it may have the only model
  *   1  the job's directory is empty        the worker ends, because a mount may hide the files
+ *   1  the file has a different secret     a join command's worker waits until a server has a run
  *   2  the job's first file fails          the worker ends, while that loses nothing
  *   2  the folder is full                  older files are deleted, and the write is repeated
  *   2  a write fails or hangs              the worker warns, and takes no such order for a while */
 #pragma once
 
 #include "elastic/loop_state.h"
+
+/* `gradfold worker` sets these variables. The first has a hash of the job's secret, which each file
+ * gets as metadata. The second exists only under a join command, and has the run that the machine
+ * has trained before, or 0. */
+#define SECRET_HASH_VARIABLE "GRADFOLD_WORKER_SECRET_HASH"
+#define JOINED_RUN_VARIABLE  "GRADFOLD_WORKER_JOINED_RUN"
+#define SECRET_HASH_KEY      "secret_hash"
 
 /* The metadata of a file that must be equal for all workers of a job. */
 struct spec_metadata {

@@ -16,7 +16,8 @@ enum {
     /* A worker that starts at the same moment needs this time to put the marker into the directory
      * that it has just made, or to begin the run. */
     EMPTY_LISTINGS_MAX = 10,
-    EMPTY_LISTING_PAUSE_MS = 500
+    EMPTY_LISTING_PAUSE_MS = 500,
+    FOREIGN_FILE_PAUSE_MS = 500
 };
 
 void folder_describe_spec(const struct loop_job *job, struct spec_metadata *to)
@@ -285,8 +286,40 @@ static void note_first_file(gf_loop *loop, const struct folder_file *file)
     loop->job.folder.written = file->modified;
 }
 
-/* Goes through all files, because a second run must not go unnoticed. */
-static void load_most_recent(gf_loop *loop)
+/* A join command may be that of a deleted job, whose former members could fetch a later training
+ * from this machine's server. A member's word proves nothing, because they can pose as members. */
+static bool has_foreign_secret(const gf_loop *loop, const struct folder_file *file,
+                               const struct checkpoint_file *content)
+{
+    const char *joined_run = getenv(JOINED_RUN_VARIABLE);
+    if (joined_run == NULL || loop->job.run != 0 || file->run == strtoull(joined_run, NULL, 16))
+        return false;
+    const char *own = getenv(SECRET_HASH_VARIABLE);
+    const char *saved = checkpoint_file_metadata(content, SECRET_HASH_KEY);
+    return own == NULL || saved == NULL || strcmp(own, saved) != 0;
+}
+
+static void note_foreign_file(gf_loop *loop, const struct folder_file *file)
+{
+    if (loop->folder->foreign.run != file->run)
+        loop_log(&loop->job, false,
+                 "the checkpoint in '%s' was not saved under the secret of this join command, so "
+                 "this worker waits until the first machine has loaded it",
+                 loop->folder->files.path);
+    loop->folder->foreign = *file;
+}
+
+/* Saves a waiting worker from reading the same file again. */
+static bool is_known_as_foreign(const gf_loop *loop, const struct folder_file *file)
+{
+    const struct folder_file *foreign = &loop->folder->foreign;
+    return loop->job.run == 0 && file->run == foreign->run && file->step == foreign->step &&
+           file->nonce == foreign->nonce;
+}
+
+/* Goes through all files, because a second run must not go unnoticed. Returns false if the most
+ * recent one has a foreign secret. */
+static bool load_most_recent(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
     const struct job_folder *files = &loop->folder->files;
@@ -296,12 +329,20 @@ static void load_most_recent(gf_loop *loop)
         struct checkpoint_file content = {.content = NULL};
         if (!is_of_live_run(loop, file) || (has_file_of_run && file->run == job->run))
             continue;
+        if (is_known_as_foreign(loop, file))
+            return false;
         const bool is_needed = is_ahead_of_servers(job, file);
         bool is_whole = file->is_complete;
         if (is_needed)
             is_whole = read_whole_file(loop, file, &content);
         if (!is_whole)
             continue;
+        if (is_needed && has_foreign_secret(loop, file, &content)) {
+            checkpoint_file_free(&content);
+            note_foreign_file(loop, file);
+            loop->folder->has_warned = loop->folder->has_skipped;
+            return false;
+        }
         if (job->run != 0 && file->run != job->run)
             loop_fail(
                 job, GF_CONFLICT,
@@ -318,6 +359,7 @@ static void load_most_recent(gf_loop *loop)
         has_file_of_run = true;
     }
     loop->folder->has_warned = loop->folder->has_skipped;
+    return true;
 }
 
 /* No file was whole. Only a run that has not come beyond its first step may be given up. */
@@ -413,7 +455,10 @@ bool folder_resume(gf_loop *loop, bool *rejoins)
         return true;
     }
     job->folder.step = 0;
-    load_most_recent(loop);
+    if (!load_most_recent(loop)) { /* to go on would begin a second run beside the folder's */
+        *rejoins = true;
+        return loop_pause(job, FOREIGN_FILE_PAUSE_MS);
+    }
     if (job->run == 0 && !job->folder.may_have_run)
         check_nothing_is_lost(loop);
     /* After a load, the run must be registered. If the files gave no run, the join has not yet

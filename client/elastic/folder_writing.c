@@ -340,6 +340,11 @@ static const char *stream_file(struct file_stream *stream, const gf_state *state
     stream->result = (struct write_result){.failure = 0};
     folder->has_hung = false;
     folder_describe_spec(job, &metadata);
+    const char *secret_hash = getenv(SECRET_HASH_VARIABLE);
+    if (secret_hash != NULL) {
+        metadata.pairs[metadata.n++] = SECRET_HASH_KEY;
+        metadata.pairs[metadata.n++] = secret_hash;
+    }
     memcpy(metadata.pairs + metadata.n, position, sizeof position);
     snprintf(run, sizeof run, "%016" PRIx64, job->run);
     snprintf(lineage, sizeof lineage, "%016" PRIx64, job->position.lineage);

@@ -70,8 +70,9 @@ struct gradient_stream {
 /* See elastic/folder.h. */
 struct loop_folder {
     struct job_folder files;
-    struct folder_file own;    /* the last file that this worker has written or loaded */
-    struct folder_file result; /* of other workers, if `is_complete`; it is not loaded yet */
+    struct folder_file own;     /* the last file that this worker has written or loaded */
+    struct folder_file result;  /* of other workers, if `is_complete`; it is not loaded yet */
+    struct folder_file foreign; /* the last file that was refused for its secret; run 0: none */
     uint64_t first_step; /* of the newest file at the worker's start, which it never deletes */
     bool has_skipped;    /* a file was damaged, so a file's name proves nothing */
     bool

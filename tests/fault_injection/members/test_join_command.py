@@ -8,9 +8,9 @@ import signal
 import mounts
 import pytest
 import test_stale_machines
-from members import Cluster, expect_status_0
+from members import Cluster, expect_status_0, with_options
 from sleeping_loop import JOB
-from test_stale_machines import WAITS, expect_no_training
+from test_stale_machines import WAITS, delete_files, expect_no_training
 
 pytestmark = pytest.mark.slow
 
@@ -33,6 +33,22 @@ def test_an_old_join_command_does_not_reach_a_later_job_of_the_same_name(cluster
     former.erase_disk()
     former.run(former.words).wait_for(f"{WAITS}.*{first.endpoint} has a different key")
     expect_no_training(former)
+
+
+def test_an_old_join_command_does_not_serve_a_later_job_from_the_folder(cluster, tmp_path):
+    first, former = cluster.add(), cluster.add()
+    checkpoints = tmp_path / "checkpoints"
+    checkpoints.mkdir()
+    command = cluster.first_command("--checkpoint-dir", checkpoints, "--checkpoint-every", 1)
+    old_join_command = first.run(command).train(3).printed_join_command()
+    first.kill()
+    delete_files(first, checkpoints)
+    first.erase_disk()
+    first.run(command).train(3)
+    # With the option, the machine joins at once, as it does if a stranger poses as a member.
+    former.run(with_options(old_join_command, "--continue-alone"))
+    former.wait_for("was not saved under the secret of this join command")
+    assert "loading the checkpoint" not in former.output()
 
 
 @pytest.mark.parametrize("is_finished", [False, True], ids=["training", "finished"])
@@ -109,6 +125,7 @@ def test_two_jobs_with_one_secret_follow_each_other_on_one_port(tmp_path):
         expect_status_0([first, second])
 
 
+@pytest.mark.exhaustive
 def test_a_machine_that_names_itself_says_that_the_first_machine_must_not(cluster):
     only = cluster.add()
     variables = [f"GRADFOLD_SERVER={only.endpoint}", f"GRADFOLD_SECRET={'5' * 32}"]
@@ -119,6 +136,7 @@ def test_a_machine_that_names_itself_says_that_the_first_machine_must_not(cluste
     assert only.status() == 143 and not only.processes()
 
 
+@pytest.mark.exhaustive
 def test_a_joiner_that_leaves_is_not_taken_for_the_first_machine(cluster):
     first, leaving, staying = cluster.add(), cluster.add(), cluster.add()
     first.run([*cluster.first_command()[: -len(cluster.program)], "sleep", "600"])

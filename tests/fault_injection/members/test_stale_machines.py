@@ -37,17 +37,28 @@ def expect_no_training(machine):
 
 
 def with_remote_home(machine, words):
+    """The home is on `machine`, but the words may also run on a different one."""
     variables = mounts.imitate(machine.folder / "home", mounts.NFS)
     variables["HOME"] = machine.folder / "home"
     return [*(f"{name}={value}" for name, value in variables.items()), *words]
 
 
-def reboot_under_new_name(machine):
+def reboot(machine):
     """Erases the server's directory of a remote home."""
     machine.kill()
     (temporary,) = machine.folder.glob("gradfold-workers-*")
     shutil.rmtree(temporary)
+
+
+def reboot_under_new_name(machine):
+    reboot(machine)
     machine.shell("hostname $(hostname)-next")
+
+
+def delete_files(machine, checkpoints):
+    """No server answers at this address, so only the checkpoint folder learns of the deletion."""
+    command = f"gradfoldctl delete --checkpoint-dir {checkpoints} --server 127.0.0.1:1 {JOB}"
+    assert "is deleted from" in machine.shell(f"{command} || true")
 
 
 def test_a_machine_that_was_lost_in_step_0_waits(tmp_path):
@@ -63,7 +74,9 @@ def test_a_machine_that_was_lost_in_step_0_waits(tmp_path):
         expect_no_training(first)
 
 
-@pytest.mark.parametrize("disks", ["empty", "copies of a running member"])
+@pytest.mark.parametrize(
+    "disks", ["empty", pytest.param("copies of a running member", marks=pytest.mark.exhaustive)]
+)
 def test_two_machines_wait_for_the_third_of_their_last_step(cluster, disks):
     first, second, rented = cluster.add(), cluster.add(), cluster.add()
     office = [first, second]
@@ -131,6 +144,7 @@ def test_a_new_join_command_that_reaches_nobody_leaves_an_earlier_job_alone(clus
     cluster.expect_oracle([new, old.run(join_command).train()])
 
 
+@pytest.mark.exhaustive
 def test_a_remote_home_returns_under_a_new_name_and_repeats_no_step(cluster):
     workstation, rented = cluster.add(), cluster.add()
     workstation.run(with_remote_home(workstation, cluster.first_command()))
@@ -169,6 +183,57 @@ def test_a_stale_remote_home_waits_under_a_new_name(cluster):
     workstation.run(workstation.words)
     workstation.wait_for(f"{WAITS}.*The machines at {rented.endpoint} took part")
     expect_no_training(workstation)
+
+
+@pytest.mark.exhaustive
+def test_a_remote_home_under_an_earlier_name_waits_for_the_members_of_a_later_training(cluster):
+    workstation, rented = cluster.add(), cluster.add()
+    command = with_remote_home(workstation, cluster.first_command("--checkpoint-every", 1))
+    workstation.run(command).train(3)
+    first_name = workstation.shell("hostname").strip()
+    reboot_under_new_name(workstation)
+    checkpoints = workstation.folder / "home/.local/state/gradfold-workers"
+    delete_files(workstation, checkpoints)
+    rented.run(workstation.run(command).printed_join_command()).train(3)
+    workstation.wait_for_members([rented])
+    reboot(workstation)
+    rented.kill()
+    workstation.shell(f"hostname {first_name}")
+    workstation.run(command).wait_for(f"{WAITS}.*The machines at {rented.endpoint} took part")
+    expect_no_training(workstation)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("renamed", ["both", "first", "second"])
+def test_two_machines_with_one_home_continue_under_new_names(cluster, renamed):
+    first, second, rented = machines = cluster.add(), cluster.add(), cluster.add()
+    for machine in machines:
+        machine.shell(f"hostname host{machine.number}")
+    first.run(with_remote_home(first, cluster.first_command())).train(3)
+    second.run(with_remote_home(first, first.printed_join_command())).train(3)
+    rented.run(first.printed_join_command()).train(3)
+    for machine in machines:
+        machine.wait_for_members(machines)
+    for machine in machines:
+        machine.signal_all(signal.SIGSTOP)
+    rented.kill()
+    for name, machine in ("first", first), ("second", second):
+        if renamed in (name, "both"):
+            reboot_under_new_name(machine)
+        else:
+            reboot(machine)
+    cluster.expect_oracle([machine.run(machine.words) for machine in machines])
+
+
+def test_a_remote_home_begins_anew_after_a_reboot_before_its_first_checkpoint(cluster):
+    only = cluster.add()
+    command = with_remote_home(only, cluster.first_command())
+    old_join_command = only.run(command).train(3).printed_join_command()
+    reboot(only)
+    for checkpoint in only.folder.glob("home/.local/state/gradfold-workers/*/*.safetensors"):
+        checkpoint.unlink()
+    only.run(command).wait_for(f"job '{JOB}' is new")
+    assert only.printed_join_command() != old_join_command
 
 
 def test_a_replaced_first_machine_does_not_begin_anew(cluster):

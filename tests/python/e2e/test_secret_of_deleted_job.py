@@ -42,6 +42,7 @@ def test_a_later_training_in_the_folder_gets_a_new_secret(start, tmp_path, old_s
     assert old_secret not in secrets_in(tmp_path / "home")
 
 
+@pytest.mark.exhaustive
 def test_a_job_whose_files_were_removed_does_not_pass_its_secret_on(start, tmp_path, old_secret):
     shutil.rmtree(tmp_path / "bucket/chat")
     shutil.rmtree(tmp_path / "home/.local/state/gradfold-workers/chat/state")

@@ -23,6 +23,8 @@ from gradfold._util import env, programs
 _CHARACTERS_MIN = 32
 _FILE = "secret"
 _HISTORY_FILE = "secrets.sha256"  # has a hash of each secret that was stored, and is never removed
+_SECRET_HASH_VARIABLE = "GRADFOLD_WORKER_SECRET_HASH"  # see client/elastic/folder.h
+_JOINED_RUN_VARIABLE = "GRADFOLD_WORKER_JOINED_RUN"
 
 
 def take_from_environment() -> str | None:
@@ -76,24 +78,25 @@ def forget_job(directory: Path) -> None:
     Record.remove(directory)
 
 
-def inherit_job(directory: Path, others: list[Path]) -> None:
+def inherit_job(directory: Path, records: dict[Path, Record], live_run: int) -> None:
     """Copies the newest record and secret that this member may have saved under another host name.
 
     Without them, it would train from the checkpoints in its remote home although other machines
-    have continued. If the host is a further machine instead, it gets its own id when it meets the
+    have continued. If the host is a further machine instead, it gets another id when it meets the
     member whose record it has copied.
 
     Args:
-        others: The directories that the other hosts of the home have for the job.
+        records: Those of the home's other hosts, by directory, unless their training has ended.
+        live_run: The training of the checkpoint folder, which the workers would load; 0: none.
     """
     own = Record.load(directory)
-    records = {path: Record.load(path) for path in [directory, *others]}
-    candidates = [
-        path
-        for path, record in records.items()
-        if record.run and (not own.run or record.id == own.id)
-    ]
-    newest = max(candidates, key=Record.saved_time, default=directory)
+    if own.run:
+        records = {directory: own, **records}
+    of_live_run = {path: record for path, record in records.items() if record.run == live_run}
+    records = of_live_run or records
+    if directory in records:
+        records = {path: record for path, record in records.items() if record.id == own.id}
+    newest = max(records, key=Record.saved_time, default=directory)
     secret = stored(newest)
     if newest == directory or not secret:
         return
@@ -119,6 +122,18 @@ def stored_or_new(directory: Path) -> str:
 def hash_with(secret: str, text: str) -> str:
     """Returns a hash of both that tells nothing about the secret."""
     return hmac.new(secret.encode(), text.encode(), "sha256").hexdigest()
+
+
+def tell_workers(secret: str, job: str, joined_run: int | None) -> None:
+    """Sets the variables by which a join command's workers load no later training from the folder.
+
+    Args:
+        joined_run: The training that this machine has had, or 0. None: it has no join command.
+    """
+    os.environ[_SECRET_HASH_VARIABLE] = hash_with(secret, f"the checkpoints of job {job}")
+    os.environ.pop(_JOINED_RUN_VARIABLE, None)
+    if joined_run is not None:
+        os.environ[_JOINED_RUN_VARIABLE] = f"{joined_run:x}"
 
 
 def make_identity(identity: Path, secret: str, job: str) -> None:

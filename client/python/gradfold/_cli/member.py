@@ -10,11 +10,11 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from pathlib import Path
 
 from gradfold import errors
-from gradfold._cli import own_address
+from gradfold._cli import job_directory, own_address
 from gradfold._cli.errors import CommandError
+from gradfold._cli.job_directory import JobDirectory
 from gradfold._cli.record import SHOWN_ADDRESSES, OtherMember, Record, unique
 from gradfold._client.client import Client
 from gradfold._client.ffi import CData, Struct, ffi, lib, to_str
@@ -47,24 +47,28 @@ class Presence:
         self._departure = lib.GF_STAGE_ABSENT
         self._failure: Exception | None = None
         self._is_closing = threading.Event()
+        self._handle = self._open(**arguments)
+        self._thread = threading.Thread(target=self._poll, daemon=True)
+        self._thread.start()
+
+    def _open(self, **arguments: object) -> CData:
         options = Struct(
             "gf_options",
             size=ffi.sizeof("gf_options"),
             name=b"gradfold worker",
-            token=token.encode() if token else None,
+            token=self._token.encode() if self._token else None,
         )
         member_arguments = Struct(
             "gf_member_args",
             size=ffi.sizeof("gf_member_args"),
-            job=job.encode(),
-            servers=servers.encode(),
+            job=self._job.encode(),
+            servers=self._servers.encode(),
             options=options,
             **arguments,
         )
         handle = ffi.new("gf_member **")
         errors.checked(lib.gf_member_open, member_arguments, handle)
-        self._thread = threading.Thread(target=self._poll, args=[handle[0]], daemon=True)
-        self._thread.start()
+        return handle[0]
 
     def begin_to_leave(self) -> None:
         self._departure = lib.GF_STAGE_LEAVING
@@ -97,19 +101,19 @@ class Presence:
             return None
         return bool(is_result[0])
 
-    def _poll(self, handle: CData) -> None:
+    def _poll(self) -> None:
         status = ffi.new("gf_member_status *")
         try:
             while not self._is_closing.is_set():
-                self._before_poll(handle)
-                errors.checked(lib.gf_member_poll, handle, self._departure, status)
+                self._before_poll()
+                errors.checked(lib.gf_member_poll, self._handle, self._departure, status)
                 self._take_status(status)
         except errors.Error as error:
             self._failure = error
         finally:
-            lib.gf_member_close(handle)
+            lib.gf_member_close(self._handle)
 
-    def _before_poll(self, handle: CData) -> None:
+    def _before_poll(self) -> None:
         pass
 
     def _take_status(self, status: CData) -> None:
@@ -124,7 +128,7 @@ class Member(Presence):
     """The presence of a machine whose server other machines can use.
 
     Args:
-        directory: Has members.json.
+        directory: Its `path` has members.json.
         local_address: Where this machine reaches its own server.
         listen_address: Where that server listens for other machines.
         named_members: The addresses of a join command, or None on the first machine.
@@ -141,7 +145,7 @@ class Member(Presence):
     def __init__(
         self,
         job: str,
-        directory: Path,
+        directory: JobDirectory,
         local_address: str,
         listen_address: str,
         named_members: str | None,
@@ -167,21 +171,28 @@ class Member(Presence):
         self._wait_reason_time = time.monotonic()
         self._quiet_time = time.monotonic() + (_FOLDER_SECONDS if arguments["folder"] else 0)
         self._may_start = threading.Event()
-        record.save(directory)  # for `gradfold join-command`
+        record.save(directory.path)  # for `gradfold join-command`
         self._saved = record
+        self._arguments = arguments
+        self._has_yielded_id = False
+        self._claimed_ids: set[int] = set()
+        self._missed_ids: set[int] = set()
+        servers = ",".join([local_address, *self._named_members])
+        super().__init__(job, servers, token, **self._member_arguments())
+
+    def _member_arguments(self) -> dict[str, object]:
+        record = self.record
         known = [_info_of(other) for other in record.others]
-        super().__init__(
-            job,
-            ",".join([local_address, *self._named_members]),
-            token,
-            address=record.address.encode(),
-            id=record.id,
-            has_joined_before=record.has_joined,
-            known=ffi.new("gf_member_info[]", known),
-            n_known=len(known),
-            is_join_command_new=bool(named_members) and join_command not in record.join_commands,
-            **arguments,
-        )
+        is_known = not self._named_members or self._join_command in record.join_commands
+        return {
+            "address": record.address.encode(),
+            "id": record.id,
+            "has_joined_before": record.has_joined,
+            "known": ffi.new("gf_member_info[]", known),
+            "n_known": len(known),
+            "is_join_command_new": not is_known,
+            **self._arguments,
+        }
 
     @property
     def is_replaced(self) -> bool:
@@ -235,7 +246,45 @@ class Member(Presence):
 
     # -- The thread that polls --
 
-    def _before_poll(self, handle: CData) -> None:
+    def _before_poll(self) -> None:
+        if self._has_yielded_id:
+            self._has_yielded_id = False
+            self._adopt_unclaimed_record()
+        self._follow_address()
+
+    def _adopt_unclaimed_record(self) -> None:
+        """Two renamed hosts of one home inherit the same record, so nobody has the other one.
+
+        The id comes with its members, because they may have continued. The folder has the rest.
+        """
+        others = job_directory.of_other_hosts(self._directory)
+        records = Record.load_all(others, skips_damaged=True)
+        unclaimed = [
+            path
+            for path, record in records.items()
+            if record.run == self.record.run and record.id not in self._claimed_ids
+        ]
+        if not unclaimed:
+            return
+        missed = [path for path in unclaimed if records[path].id in self._missed_ids]
+        adopted = records[max(missed or unclaimed, key=Record.saved_time)]
+        self.record = dataclasses.replace(
+            self.record, id=adopted.id, has_joined=adopted.has_joined, others=adopted.others
+        )
+        handle = self._open(**self._member_arguments())
+        lib.gf_member_close(self._handle)
+        self._handle = handle
+
+    def _note_claimed_ids(self, status: CData, others: list[CData]) -> None:
+        """Once a member trains, nobody waits for an id any more."""
+        if self.record.id in (0, status.id):
+            return
+        stages = [status.stage, *(other.stage for other in others if other.stage)]
+        self._has_yielded_id = all(stage == lib.GF_STAGE_WAITING for stage in stages)
+        self._claimed_ids |= {self.record.id, *(other.id for other in others if other.stage)}
+        self._missed_ids = {other.id for other in others if other.is_missed}
+
+    def _follow_address(self) -> None:
         """An address stays as long as the machine has it, because other members remember it."""
         record = self.record
         if record.is_address_given or time.monotonic() < self._address_check_time:
@@ -246,7 +295,7 @@ class Member(Presence):
         others = [*self._named_members, *(other.address for other in record.others)]
         address = own_address.guess(self._listen_address, others)
         if address:
-            errors.checked(lib.gf_member_set_address, handle, address.encode())
+            errors.checked(lib.gf_member_set_address, self._handle, address.encode())
         self.record = dataclasses.replace(
             record, address=address or record.address, has_address=address is not None
         )
@@ -260,6 +309,7 @@ class Member(Presence):
         elif self._deletion_time is None:
             self._deletion_time = time.monotonic()
         self._has_result = bool(status.has_result)
+        self._note_claimed_ids(status, others)
         self._update_record(status, others)
         self.has_joined = status.stage != lib.GF_STAGE_WAITING
         self._log_wait(self._explain_wait(status, others))
@@ -286,12 +336,14 @@ class Member(Presence):
         if record == self._saved:
             return
         try:
-            record.save(self._directory)
+            record.save(self._directory.path)
             self._saved = record
         except OSError as error:
             if not self._has_warned_of_disk:
                 logger.warning(
-                    "cannot save the list of the job's members in '%s': %s", self._directory, error
+                    "cannot save the list of the job's members in '%s': %s",
+                    self._directory.path,
+                    error,
                 )
             self._has_warned_of_disk = True
 
@@ -390,10 +442,14 @@ class Member(Presence):
                 "this machine will load the result. If they are permanently lost, add "
                 "--continue-alone"
             )
+        if self._arguments["is_run_in_folder"]:
+            return (
+                f"{who} may have continued. If they are permanently lost, add --continue-alone to "
+                "resume from the checkpoint folder"
+            )
         return (
-            f"{who} may have continued. This machine's server has no checkpoint. If the others are "
-            "permanently lost, but a checkpoint folder or workers with a token still have the "
-            "model, add --continue-alone"
+            f"{who} may have continued. If they are permanently lost, but a checkpoint folder or "
+            "workers with a token still have the model, add --continue-alone"
         )
 
     def _log_changes(self, others: list[CData]) -> None:

@@ -64,6 +64,12 @@ class Record:
         path = directory / _FILE
         try:
             content = json.loads(path.read_text("utf-8"))
+            if "others" in content and "id" not in content:
+                raise CommandError(
+                    f"cannot use '{path}': gradfold 0.16.0 has written it. Finish the job with "
+                    "that version. To begin a new training instead, save what you need with "
+                    "`gradfoldctl export`, and then run `gradfoldctl delete`"
+                )
             others = [_other_of_json(other) for other in content.pop("others")]
             run = int(content.pop("run"), 16)
             own_id = int(content.pop("id"), 16)
@@ -75,6 +81,18 @@ class Record:
                 f"cannot read '{path}', so this machine cannot tell whether its state is current. "
                 "Remove the file. Then run a join command if the job continues on other machines"
             ) from error
+
+    @classmethod
+    def load_all(cls, directories: list[Path], skips_damaged: bool) -> dict[Path, "Record"]:
+        """Returns the records that have a training, by directory. May raise CommandError."""
+        records = {}
+        for directory in directories:
+            try:
+                records[directory] = cls.load(directory)
+            except CommandError:
+                if not skips_damaged:
+                    raise
+        return {directory: record for directory, record in records.items() if record.run}
 
     def save(self, directory: Path) -> None:
         """Raises OSError. An older file is then emptied: it may say that the machine was alone."""
@@ -109,6 +127,9 @@ class Record:
         if self.run and self.address != address and not is_known:
             self.others.append(OtherMember(self.id, self.address, False, 0, False, time.time()))
         self.address = address
+
+    def knows_other_member(self) -> bool:
+        return any(other.id != self.id for other in self.others)
 
     def members_of_last_step(self) -> list[str]:
         return unique([other.address for other in self.others if other.was_in_last_step])

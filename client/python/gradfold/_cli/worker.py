@@ -413,6 +413,7 @@ def _run_without_server(args: argparse.Namespace, secret: str | None) -> int:
     with contextlib.ExitStack() as cleanup:
         if secret:  # a join command from which --listen was removed
             _forget_credentials()
+            job_secret.tell_workers(secret, args.job, 0)
             with job_secret.temporary_identity(secret, args.job) as identity:
                 cleanup.enter_context(_token_for_workers(identity, args.job, "worker"))
         presence = cleanup.enter_context(contextlib.closing(Presence(args.job, args.server, None)))
@@ -487,12 +488,15 @@ def _open_member(
         record.words = _words_for_others(args)
     run, run_in_folder = record.run, 0
     checkpoints = os.environ[env.CHECKPOINT_DIR]
-    if checkpoints and (run or not args.checkpoint_dir):
+    # A remote home counts as this machine's disk, but does not show whose join command this is.
+    takes_run_of_home = not args.checkpoint_dir and not args.server
+    if checkpoints and (run or takes_run_of_home):
         run_in_folder = folder.find_run(checkpoints, args.job)
-        run = run or run_in_folder  # a remote home counts as this machine's disk
+        run = run or run_in_folder
+    job_secret.tell_workers(server.secret, args.job, record.run if args.server else None)
     return Member(
         args.job,
-        directory.path,
+        directory,
         server.local_address,
         server.listen_address,
         args.server,
@@ -519,15 +523,37 @@ def _check_is_not_stale(args: argparse.Namespace, directory: Path) -> None:
         )
 
 
+def _choose_record(job: str, directory: JobDirectory, checkpoints: str) -> None:
+    """Leaves this machine the record and the secret of a training that still exists, or none."""
+    own = Record.load(directory.path)
+    others = Record.load_all(job_directory.of_other_hosts(directory), skips_damaged=own.run != 0)
+    if not own.run and not others:
+        return
+    live_run = folder.find_run(checkpoints, job)
+    has_remote_home = directory.path != directory.server_path
+    is_server_erased = has_remote_home and not (directory.server_path / "state").exists()
+
+    def has_ended(record: Record) -> bool:
+        if record.run == live_run:
+            return False
+        if is_server_erased and not record.knows_other_member():
+            return True  # the only copy was lost before its first checkpoint in the folder
+        return folder.is_run_deleted(checkpoints, job, record.run)
+
+    if own.run and has_ended(own):
+        job_secret.forget_job(directory.path)
+    others = {path: record for path, record in others.items() if not has_ended(record)}
+    job_secret.inherit_job(directory.path, others, live_run)
+
+
 def _prepare_directory(
     args: argparse.Namespace, directory: JobDirectory, given_secret: str | None
 ) -> None:
     """Discards a secret that would otherwise open a later training than its own."""
     path, checkpoints = directory.path, os.environ[env.CHECKPOINT_DIR]
-    job_secret.inherit_job(path, job_directory.of_other_hosts(directory))
-    run = Record.load(path).run
-    if run and checkpoints and folder.is_run_deleted(checkpoints, args.job, run):
-        job_secret.forget_job(path)
+    Record.load(path)  # refuses a damaged record before a server starts
+    if checkpoints:
+        _choose_record(args.job, directory, checkpoints)
     if given_secret:
         job_secret.check_is_not_replaced(path, given_secret)
     if not args.listen and Record.exists(path):
