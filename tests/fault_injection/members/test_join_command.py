@@ -191,4 +191,4 @@ def test_a_private_address_that_both_machines_have_is_explained(cluster):
     machine = cluster.add()
     join_command = [f"GRADFOLD_SERVER={machine.endpoint}", f"GRADFOLD_SECRET={'5' * 32}"]
     machine.run([*join_command, *cluster.first_command()])
-    machine.wait_for(f"{WAITS}.*also this machine's own address.*--public-address")
+    machine.wait_for(f"{WAITS}.*names this machine itself.*--public-address")

@@ -419,7 +419,10 @@ class Member(Presence):
 
     def _advice(self, status: CData, missed: list[str]) -> str:
         if status.names_itself and not status.run:
-            return f"To begin a new job, its first machine must omit {env.SERVER} and --server"
+            return (
+                f"To begin a new job, its first machine must omit {env.SERVER} and --server. If "
+                "the address is meant to be another machine's, that machine needs --public-address"
+            )
         if status.is_join_command_new or not status.run:
             advice = (
                 "Check that the ports of the join command are open, that any proxy in between "
