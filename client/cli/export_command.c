@@ -99,8 +99,9 @@ enum exit_status export_command(const struct command_line *line)
     if (status == STATUS_DONE)
         status = command_connect(line, &client);
     if (status == STATUS_DONE)
-        status = print_call(gf_checkpoint_read(client, job, command_line_on(line, "allow-older"),
-                                               &checkpoint, &error),
+        status = print_call(gf_checkpoint_read(client, job, command_line_text(line, "subtree"),
+                                               command_line_on(line, "allow-older"), &checkpoint,
+                                               &error),
                             &error, NULL, "export job", job);
     gf_close(client);
     if (status == STATUS_DONE && replaces)

@@ -4,6 +4,7 @@ gradfold_layer(elastic
         checkpoints.c
         comparison.c
         determinism.c
+        device_state.c
         diagnostics.c
         export.c
         failover.c

@@ -2,12 +2,13 @@
 
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h>
 
 #include "elastic/server_list.h"
 #include "link/report.h"
 
 enum {
-    BLOBS_IN_FLIGHT = 64,
+    BLOBS_IN_FLIGHT = 64, /* of a load, and of a save from a device */
     LOAD_TRIES = 3, /* a lost connection can invalidate one load, so only so many are a warning */
     PUT_WAIT_MS = 1000, /* a claim waits so long while another worker saves */
     BLOB_BYTES_MAX = 1 << 30
@@ -28,10 +29,10 @@ static Gradfold__V1__Blob blob_message(const struct blob_name *name)
 
 struct place {
     struct blob_name name;
-    const uint8_t *data;
+    size_t index; /* of the blob in its state */
 };
 
-/* Ascending by name, and then by `data`. */
+/* Ascending by name, and then by index. */
 struct places {
     struct place *list;
     size_t n;
@@ -41,7 +42,7 @@ static int compare_places(const void *left, const void *right)
 {
     const struct place *a = left, *b = right;
     const int order = memcmp(&a->name, &b->name, sizeof a->name);
-    return order != 0 ? order : (a->data > b->data) - (a->data < b->data);
+    return order != 0 ? order : (a->index > b->index) - (a->index < b->index);
 }
 
 /* False: there is no memory. */
@@ -51,7 +52,7 @@ static bool places_init(struct places *places, const struct packed_state *state)
     if (places->list == NULL)
         return false;
     for (size_t i = 0; i < places->n; i++)
-        places->list[i] = (struct place){state->blobs[i], state->places[i]};
+        places->list[i] = (struct place){state->blobs[i], i};
     qsort(places->list, places->n, sizeof *places->list, compare_places);
     return true;
 }
@@ -98,37 +99,67 @@ static gf_code list_blobs(struct loop_job *job, uint64_t step, const struct pack
     return code;
 }
 
+struct blob_push {
+    gf_op *op;  /* NULL: the push has ended, or has not begun */
+    void *copy; /* of a blob that lies on a device; otherwise NULL */
+};
+
 static gf_code blob_push_submit(struct loop_job *job, const struct packed_state *state,
-                                uint32_t index, gf_op **op, gf_error *error)
+                                uint32_t index, struct blob_push *push, gf_error *error)
 {
     if (index >= state->n_blobs)
         return report(error, GF_CLIENT_PROTOCOL, "the server asks for a blob that was not listed");
     const Gradfold__V1__Blob blob = blob_message(&state->blobs[index]);
+    const void *data = state->places[index].data;
+    if (data == NULL) {
+        data = push->copy = malloc(blob.bytes);
+        if (data == NULL)
+            return report(error, GF_CLIENT_NO_MEMORY, "no memory for a blob of a checkpoint");
+        const gf_code code = packed_state_copy_blob(state, index, push->copy, error);
+        if (code != GF_OK)
+            return code;
+    }
     const uint64_t words = blob.bytes / sizeof(int32_t);
-    const gf_push_args push = {.job = job->name,
+    const gf_push_args args = {.job = job->name,
                                .part = &checkpoint_part,
                                .job_id = job->id,
-                               .tensors = &(gf_tensor){0, GF_I32, &words, 1, state->places[index]},
+                               .tensors = &(gf_tensor){0, GF_I32, &words, 1, data},
                                .n_tensors = 1,
                                .timeout_ms = loop_timeout_ms(job)};
-    return call_push(job->client, &push, (struct push_options){.link = job->data, .blob = &blob},
-                     op, error);
+    return call_push(job->client, &args, (struct push_options){.link = job->data, .blob = &blob},
+                     &push->op, error);
 }
 
-/* All pushes are submitted at once, so that many of them share each sync of the server's disk. */
+static void blob_push_free(struct blob_push *push)
+{
+    gf_op_free(push->op);
+    free(push->copy);
+    *push = (struct blob_push){0};
+}
+
+/* Pushes are submitted without waiting, so that many of them share each sync of the server's disk.
+ * Only those that hold a copy are limited, or the copies would add up to the device's whole state. */
 static gf_code push_missing(struct loop_job *job, const struct packed_state *state,
                             const Gradfold__V1__SaveResult *result, gf_error *error)
 {
-    gf_op **pushes = calloc(result->n_missing + 1, sizeof *pushes);
+    struct blob_push *pushes = calloc(result->n_missing + 1, sizeof *pushes);
     gf_code code = GF_OK;
     if (pushes == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for the pushes of a checkpoint");
+    for (size_t i = 0; i < result->n_missing && code == GF_OK; i++) {
+        struct blob_push *older = i >= BLOBS_IN_FLIGHT ? &pushes[i - BLOBS_IN_FLIGHT] : NULL;
+        if (older != NULL && older->copy != NULL) {
+            code = loop_wait(job, GF_OK, older->op, error);
+            blob_push_free(older);
+        }
+        if (code == GF_OK)
+            code = blob_push_submit(job, state, result->missing[i], &pushes[i], error);
+    }
     for (size_t i = 0; i < result->n_missing && code == GF_OK; i++)
-        code = blob_push_submit(job, state, result->missing[i], &pushes[i], error);
-    for (size_t i = 0; i < result->n_missing && code == GF_OK; i++)
-        code = loop_wait(job, GF_OK, pushes[i], error);
+        if (pushes[i].op != NULL)
+            code = loop_wait(job, GF_OK, pushes[i].op, error);
     for (size_t i = result->n_missing; i-- > 0;)
-        gf_op_free(pushes[i]);
+        blob_push_free(&pushes[i]);
     free(pushes);
     return code;
 }
@@ -227,7 +258,8 @@ static gf_code blob_pull_end(struct loop_job *job, struct blob_pull *pull, gf_co
 
 /* Fills the first place of each blob. */
 static gf_code fetch_blobs(struct loop_job *job, const struct packed_state *to,
-                           const struct places *wanted, const struct places *own, gf_error *error)
+                           const struct places *wanted, const struct packed_state *own,
+                           const struct places *own_places, gf_error *error)
 {
     struct blob_pull pulls[BLOBS_IN_FLIGHT] = {0};
     uint8_t *at = to->data;
@@ -235,11 +267,11 @@ static gf_code fetch_blobs(struct loop_job *job, const struct packed_state *to,
     size_t n_pulls = 0;
     for (size_t i = 0; i < to->n_blobs && code == GF_OK; at += to->blobs[i++].bytes) {
         const struct blob_name *name = &to->blobs[i];
-        const struct place *known = places_find(own, name);
-        if (places_find(wanted, name)->data != at) /* fill_blobs() copies a repeated blob */
+        const struct place *known = places_find(own_places, name);
+        if (places_find(wanted, name)->index != i) /* fill_blobs() copies a repeated blob */
             continue;
         if (known != NULL) {
-            memcpy(at, known->data, name->bytes);
+            code = packed_state_copy_blob(own, known->index, at, error);
             continue;
         }
         struct blob_pull *pull = &pulls[n_pulls++ % BLOBS_IN_FLIGHT];
@@ -260,35 +292,86 @@ static gf_code fill_blobs(struct loop_job *job, const struct packed_state *own,
     const bool has_known = places_init(&known, own);
     gf_code code;
     if (has_wanted && has_known)
-        code = fetch_blobs(job, to, &wanted, &known, error);
+        code = fetch_blobs(job, to, &wanted, own, &known, error);
     else
         code = report(error, GF_CLIENT_NO_MEMORY, "no memory for a checkpoint");
     for (size_t i = 1; code == GF_OK && i < wanted.n; i++) {
         const struct place *place = &wanted.list[i];
+        uint8_t *at = to->data + (to->places[place->index].data - to->data);
         if (memcmp(&place->name, &place[-1].name, sizeof place->name) == 0)
-            memcpy(to->data + (place->data - to->data), place[-1].data, place->name.bytes);
+            code = packed_state_copy_blob(to, place[-1].index, at, error);
     }
     free(wanted.list);
     free(known.list);
     return code;
 }
 
-static gf_code reserve_listed(const Gradfold__V1__LoadResult *result, struct packed_state *to,
-                              gf_error *error)
+/* Replaces `to` by these blobs. */
+static gf_code load_blobs(struct loop_job *job, const struct packed_state *own,
+                          const struct blob_name *names, size_t n, struct packed_state *to,
+                          gf_error *error)
 {
     uint64_t bytes = 0;
-    for (size_t i = 0; i < result->n_blobs; i++) {
-        if (result->blobs[i]->bytes == 0 || result->blobs[i]->bytes > BLOB_BYTES_MAX)
-            return report(error, GF_MALFORMED,
-                          "cannot read the checkpoint: it has an unknown format");
-        bytes += result->blobs[i]->bytes;
+    for (size_t i = 0; i < n; i++)
+        bytes += names[i].bytes;
+    const gf_code code = packed_state_reserve(to, bytes, n, error);
+    if (code != GF_OK)
+        return code;
+    for (size_t i = 0; i < n; i++) {
+        to->blobs[i] = names[i];
+        to->places[i].data = i == 0 ? to->data : to->places[i - 1].data + names[i - 1].bytes;
     }
-    const gf_code code = packed_state_reserve(to, bytes, result->n_blobs, error);
-    for (size_t i = 0; code == GF_OK && i < result->n_blobs; i++) {
+    return fill_blobs(job, own, to, error);
+}
+
+static gf_code load_whole(struct loop_job *job, const struct packed_state *own,
+                          const struct blob_name *names, size_t n, struct loaded_checkpoint *to,
+                          gf_error *error)
+{
+    const gf_code code = load_blobs(job, own, names, n, &to->packed, error);
+    if (code != GF_OK)
+        return code;
+    return packed_state_parse(&to->packed, error);
+}
+
+/* The index tells which blobs the subtree needs. Only the index itself tells its length, so the
+ * number of its blobs is doubled until it is whole. */
+static gf_code load_subtree(struct loop_job *job, const struct packed_state *own,
+                            const struct blob_name *names, size_t n, struct loaded_checkpoint *to,
+                            gf_error *error)
+{
+    for (size_t n_first = 1;; n_first *= 2) {
+        gf_code code = load_blobs(job, own, names, MIN(n_first, n), &to->index, error);
+        if (code != GF_OK)
+            return code;
+        code = packed_state_reserve_subtree(&to->packed, names, n, &to->index, to->subtree, error);
+        if (code == GF_OK)
+            return fill_blobs(job, own, &to->packed, error);
+        if (code != GF_MALFORMED || n_first >= n)
+            return code;
+    }
+}
+
+static gf_code load_listed(struct loop_job *job, const struct packed_state *own,
+                           const Gradfold__V1__LoadResult *result, struct loaded_checkpoint *to,
+                           gf_error *error)
+{
+    const size_t n = result->n_blobs;
+    struct blob_name *names = calloc(n + 1, sizeof *names);
+    gf_code code = GF_OK;
+    if (names == NULL)
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for the list of a checkpoint");
+    for (size_t i = 0; i < n && code == GF_OK; i++) {
         const Gradfold__V1__Blob *blob = result->blobs[i];
-        to->blobs[i] = (struct blob_name){blob->hash, blob->check, blob->bytes};
-        to->places[i] = i == 0 ? to->data : to->places[i - 1] + to->blobs[i - 1].bytes;
+        names[i] = (struct blob_name){blob->hash, blob->check, blob->bytes};
+        if (blob->bytes == 0 || blob->bytes > BLOB_BYTES_MAX)
+            code =
+                report(error, GF_MALFORMED, "cannot read the checkpoint: it has an unknown format");
     }
+    if (code == GF_OK)
+        code = to->subtree != NULL ? load_subtree(job, own, names, n, to, error)
+                                   : load_whole(job, own, names, n, to, error);
+    free(names);
     return code;
 }
 
@@ -311,15 +394,11 @@ static gf_code load_once(struct loop_job *job, const struct packed_state *own,
         const Gradfold__V1__LoadResult *result = call_response(op)->load;
         to->head = checkpoint_head_of(result->checkpoint);
         to->steps_done = result->means;
-        code = reserve_listed(result, &to->packed, error);
+        if (to->head.exists)
+            code = load_listed(job, own, result, to, error);
     }
     gf_op_free(op);
-    if (code != GF_OK || !to->head.exists)
-        return code;
-    code = fill_blobs(job, own, &to->packed, error);
-    if (code == GF_OK)
-        code = packed_state_parse(&to->packed, error);
-    if (code == GF_OK && to->packed.hash != to->head.hash)
+    if (code == GF_OK && to->head.exists && to->packed.hash != to->head.hash)
         code =
             report(error, GF_CHECKSUM_MISMATCH, "the checkpoint of job '%s' is damaged", job->name);
     return code;

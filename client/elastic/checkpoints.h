@@ -17,6 +17,8 @@ struct loaded_checkpoint {
     struct checkpoint_head head;
     uint64_t steps_done; /* of the job, when the checkpoint was the newest */
     struct packed_state packed;
+    const char *subtree;       /* set before the load: only its arrays get data. NULL: all */
+    struct packed_state index; /* with a subtree: the first blobs, which `packed` borrows */
 };
 
 /* Reads the newest checkpoint, if there is one. own: a view whose blobs need not travel. */

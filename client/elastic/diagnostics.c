@@ -23,6 +23,8 @@ static void log_divergence(struct loop_job *job, const gf_state *own, const gf_s
     if (!state_difference(saved, own, text))
         return;
     const bool is_rounding = state_distance(saved, own) <= STATE_ROUNDING;
+    if (job->failure.code != GF_OK) /* the state could not be read, so it may not differ at all */
+        return;
     /* After the warning of a large difference, a line that calls one harmless would mislead. */
     if ((job->logged & TOPIC_OTHER_STATE) == 0 &&
         loop_log_once(job, is_rounding ? TOPIC_DIVERGENCE : TOPIC_OTHER_STATE))

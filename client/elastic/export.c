@@ -185,8 +185,8 @@ static bool read_newest(struct loop_job *job, bool allow_older, struct loaded_ch
     return check_is_newest(job, &to->head);
 }
 
-gf_code gf_checkpoint_read(gf_client *client, const char *name, bool allow_older,
-                           gf_checkpoint **checkpoint, gf_error *error)
+gf_code gf_checkpoint_read(gf_client *client, const char *name, const char *subtree,
+                           bool allow_older, gf_checkpoint **checkpoint, gf_error *error)
 {
     struct loop_job job = {.name = (char *)(uintptr_t)name, .given = client};
     if (name == NULL)
@@ -194,6 +194,7 @@ gf_code gf_checkpoint_read(gf_client *client, const char *name, bool allow_older
     struct owned_checkpoint *made = calloc(1, sizeof *made);
     if (made == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a checkpoint");
+    made->loaded.subtree = subtree;
     if (read_newest(&job, allow_older, &made->loaded)) {
         made->checkpoint =
             (gf_checkpoint){made->loaded.head.position.step, made->loaded.packed.state};
@@ -224,7 +225,10 @@ gf_code gf_checkpoint_is_result(gf_client *client, const char *name, bool *is_re
 
 void gf_checkpoint_free(gf_checkpoint *checkpoint)
 {
-    if (checkpoint != NULL)
-        packed_state_free(&((struct owned_checkpoint *)checkpoint)->loaded.packed);
-    free(checkpoint);
+    struct owned_checkpoint *owned = (struct owned_checkpoint *)checkpoint;
+    if (owned == NULL)
+        return;
+    packed_state_free(&owned->loaded.packed);
+    packed_state_free(&owned->loaded.index);
+    free(owned);
 }

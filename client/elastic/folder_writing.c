@@ -397,6 +397,8 @@ bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum wri
     const char *why = stream_file(&stream, state, &error);
     if (why != NULL && stream.result.n_made_room > 0)
         why = stream_file(&stream, state, &error);
+    if (loop->device_state.has_failed) /* the loop has failed, and the folder is not at fault */
+        return false;
     if (why == NULL && stream.result.job_result.is_complete) {
         folder->result = stream.result.job_result;
         return false;

@@ -16,6 +16,7 @@
 
 #include "elastic/checkpoints.h"
 #include "elastic/comparison.h"
+#include "elastic/device_state.h"
 #include "elastic/metrics.h"
 #include "storage/checkpoint_folder.h"
 
@@ -114,6 +115,7 @@ struct gf_loop {
     /* The checkpoint that equals the state. It does not exist once a step has changed the state. */
     struct checkpoint_head loaded;
     struct loaded_checkpoint fetched; /* replaces the state before the next step */
+    struct device_state device_state; /* supervises what the last get_state() has given */
     uint64_t state_bytes;
     uint64_t hash_us;        /* how long the last hash of the state has taken */
     uint64_t own_saved_step; /* the last step whose checkpoint this worker has uploaded */

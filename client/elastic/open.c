@@ -265,6 +265,7 @@ void gf_loop_close(gf_loop *loop)
     gradient_stream_free(&loop->stream);
     determinism_free(&loop->check);
     packed_state_free(&loop->fetched.packed);
+    device_state_free(&loop->device_state);
     free((void *)(uintptr_t)loop->args.settings);
     free(loop->pushed);
     free(loop->job.name);

@@ -14,6 +14,7 @@
 
 #include "base/dtype.h"
 #include "gradfold/elastic.h"
+#include "storage/arrays.h"
 
 /* Names bytes by their content. */
 struct blob_name {
@@ -22,12 +23,19 @@ struct blob_name {
     uint64_t bytes;
 };
 
+/* Where a blob lies. */
+struct blob_place {
+    const uint8_t *data; /* NULL: the blob is on a device, and the other fields apply */
+    size_t array;        /* an index of packed_state.state.arrays */
+    uint64_t offset;     /* in bytes, within that array */
+};
+
 struct packed_state {
     uint8_t *data;
     uint64_t bytes;
-    uint64_t room;           /* bytes that are allocated for `data` */
-    struct blob_name *blobs; /* in the order of `data` */
-    const uint8_t **places;  /* where each blob lies */
+    uint64_t room;             /* bytes that are allocated for `data` */
+    struct blob_name *blobs;   /* in the order of `data` */
+    struct blob_place *places; /* of each blob */
     size_t n_blobs;
     uint64_t hash;       /* of the names of the blobs */
     uint64_t non_finite; /* elements that are NaN or infinite, in arrays that are no scalars */
@@ -50,6 +58,9 @@ const gf_array *state_find(const gf_state *state, const char *name, size_t hint)
 /* GF_INVALID_ARGUMENT: an array lacks a name, a type, a shape or data. */
 gf_code state_check(const gf_state *state, gf_error *error);
 
+/* Reports that array_read() has failed. */
+gf_code report_unreadable(const gf_array *array, gf_error *error);
+
 struct blob_name blob_name_of(const void *data, uint64_t bytes);
 
 /* Replaces the content by a copy of the state, which must lie elsewhere. */
@@ -58,12 +69,24 @@ gf_code packed_state_copy(struct packed_state *packed, const gf_state *state, gf
 /* Like packed_state_copy(), but borrows the state, and leaves its large arrays where they lie. */
 gf_code packed_state_view(struct packed_state *packed, const gf_state *state, gf_error *error);
 
+/* Copies a blob, wherever it lies. For a blob on a device, that reads its whole array. */
+gf_code packed_state_copy_blob(const struct packed_state *packed, size_t index, void *to,
+                               gf_error *error);
+
 /* Replaces the content by room for so many bytes and blobs, which the caller fills in. */
 gf_code packed_state_reserve(struct packed_state *packed, uint64_t bytes, size_t n_blobs,
                              gf_error *error);
 
 /* Sets `hash` and `state` from `blobs` and `data`. GF_MALFORMED: they are no state. */
 gf_code packed_state_parse(struct packed_state *packed, gf_error *error);
+
+/* Replaces `part` by room for the blobs that the arrays of a subtree need, which the caller fills
+ * in. Also sets its `hash` to that of the whole state, and its `state`, in which the other arrays
+ * have no data. all: the names of all blobs. first: the data of some first blobs, which `part`
+ * borrows. GF_MALFORMED: `first` lacks the end of the index, or is no state. */
+gf_code packed_state_reserve_subtree(struct packed_state *part, const struct blob_name *all,
+                                     size_t n_all, const struct packed_state *first,
+                                     const char *subtree, gf_error *error);
 
 /* Leaves an empty structure. */
 void packed_state_free(struct packed_state *packed);

@@ -16,21 +16,33 @@ static bool are_alike(const gf_array *a, const gf_array *b)
     return a->dtype != 0 || (a->item_bytes == b->item_bytes && !strcmp(a->typestr, b->typestr));
 }
 
+/* Reads two arrays that are alike. They belong to different states, so both copies stay valid. */
+static bool read_both(const gf_array *a, const gf_array *b, const void **a_data,
+                      const void **b_data)
+{
+    if (!array_read(a, a_data))
+        return false;
+    return array_read(b, b_data);
+}
+
 /* The largest difference of two elements, relative to the largest element. Negative: the arrays
- * have the same bytes. Infinite: there is no such number. */
+ * have the same bytes. Infinite: there is no such number, or an array cannot be read. */
 static double array_distance(const gf_array *a, const gf_array *b)
 {
     uint64_t bytes = 0;
     double largest = 0, distance = 0;
+    const void *a_data, *b_data;
     if (!are_alike(a, b) || !array_bytes(a, &bytes))
         return INFINITY;
-    if (bytes == 0 || memcmp(a->data, b->data, bytes) == 0)
+    if (!read_both(a, b, &a_data, &b_data))
+        return INFINITY;
+    if (bytes == 0 || memcmp(a_data, b_data, bytes) == 0)
         return -1;
     if (a->dtype == 0)
         return INFINITY;
     for (uint64_t i = 0; i < bytes / dtype_size((enum dtype)a->dtype); i++) {
-        const double x = dtype_value((enum dtype)a->dtype, a->data, i);
-        const double y = dtype_value((enum dtype)b->dtype, b->data, i);
+        const double x = dtype_value((enum dtype)a->dtype, a_data, i);
+        const double y = dtype_value((enum dtype)b->dtype, b_data, i);
         const double size = fabs(x) > fabs(y) ? fabs(x) : fabs(y);
         if (isfinite(x) != isfinite(y))
             return INFINITY;
@@ -87,7 +99,7 @@ struct array_hash {
     uint64_t type, shape, bytes, data;
 };
 
-static struct array_hash array_hash_of(const gf_array *a)
+static struct array_hash array_hash_of(const gf_array *a, const void *data)
 {
     struct array_hash hash = {.type = (uint64_t)a->dtype};
     if (a->dtype == 0)
@@ -95,7 +107,7 @@ static struct array_hash array_hash_of(const gf_array *a)
     if (a->ndim > 0)
         hash.shape = body_hash(a->shape, 0, a->ndim * sizeof *a->shape);
     if (array_bytes(a, &hash.bytes) && hash.bytes > 0)
-        hash.data = body_hash(a->data, 0, hash.bytes);
+        hash.data = body_hash(data, 0, hash.bytes);
     return hash;
 }
 
@@ -108,16 +120,22 @@ gf_code state_hash_arrays(struct packed_state *hashes, const gf_state *state, gf
     gf_array *arrays = calloc(n + 1, sizeof *arrays);
     struct array_hash *values = calloc(n + 1, sizeof *values);
     const bool has_memory = arrays != NULL && values != NULL;
+    if (!has_memory)
+        code = report(error, GF_CLIENT_NO_MEMORY, "no memory for the hashes of the state");
     for (size_t i = 0; has_memory && i < n; i++) {
-        values[i] = array_hash_of(&state->arrays[i]);
+        const void *data;
+        if (!array_read(&state->arrays[i], &data)) {
+            code = report_unreadable(&state->arrays[i], error);
+            break;
+        }
+        values[i] = array_hash_of(&state->arrays[i], data);
         arrays[i] = (gf_array){.name = state->arrays[i].name,
                                .typestr = "hash",
                                .item_bytes = sizeof *values,
                                .data = &values[i]};
     }
-    code = has_memory
-               ? packed_state_copy(hashes, &(gf_state){arrays, n, state->tree_definition}, error)
-               : report(error, GF_CLIENT_NO_MEMORY, "no memory for the hashes of the state");
+    if (code == GF_OK)
+        code = packed_state_copy(hashes, &(gf_state){arrays, n, state->tree_definition}, error);
     free(arrays);
     free(values);
     return code;
@@ -138,11 +156,14 @@ double state_distance(const gf_state *a, const gf_state *b)
         const gf_array *own = &a->arrays[k], *other = state_find(b, own->name, k);
         enum dtype dtype = DTYPE_F32;
         const uint64_t elements = elements_to_compare(own, other, &dtype);
+        const void *own_data, *other_data;
         if (isinf(array_distance(own, other)))
             return INFINITY;
+        if (!read_both(own, other, &own_data, &other_data))
+            return INFINITY;
         for (uint64_t i = 0; i < elements; i++) {
-            const double x = dtype_value(dtype, own->data, i);
-            const double y = dtype_value(dtype, other->data, i);
+            const double x = dtype_value(dtype, own_data, i);
+            const double y = dtype_value(dtype, other_data, i);
             if (!isfinite(x))
                 continue;
             squares_a += x * x;
@@ -159,9 +180,13 @@ const char *state_non_finite_array(const gf_state *other, const gf_state *own)
         const gf_array *a = &other->arrays[k], *b = state_find(own, a->name, k);
         enum dtype dtype = DTYPE_F32;
         const uint64_t elements = elements_to_compare(a, b, &dtype);
+        const void *a_data, *b_data;
+        if (elements == 0)
+            continue;
+        if (!read_both(a, b, &a_data, &b_data))
+            return NULL;
         for (uint64_t i = 0; i < elements; i++)
-            if (!isfinite(dtype_value(dtype, a->data, i)) &&
-                isfinite(dtype_value(dtype, b->data, i)))
+            if (!isfinite(dtype_value(dtype, a_data, i)) && isfinite(dtype_value(dtype, b_data, i)))
                 return a->name;
     }
     return NULL;

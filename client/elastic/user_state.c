@@ -5,15 +5,27 @@
 
 #include "base/shape.h"
 
+/* Without set_state(), a load writes to the `data` of each array. */
+static bool check_is_on_host(gf_loop *loop, const gf_state *state)
+{
+    for (size_t i = 0; i < state->n_arrays; i++)
+        if (array_is_on_device(&state->arrays[i]))
+            return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                             "cannot use array %zu of the state: an array with read() needs "
+                             "get_state() and set_state()",
+                             i);
+    return true;
+}
+
 static bool get_state(gf_loop *loop, gf_state *state)
 {
     *state = loop->args.state;
     if (loop->args.get_state == NULL)
-        return true;
+        return check_is_on_host(loop, state);
     if (!loop->args.get_state(loop->args.context, state))
         return loop_fail(&loop->job, GF_CLIENT_CANCELLED,
                          "the program's get_state function has failed");
-    return true;
+    return device_state_supervise(&loop->device_state, &loop->job, state);
 }
 
 static bool pack_state(gf_loop *loop, struct packed_state *to,

@@ -18,7 +18,7 @@ struct checkpoint_file_options {
     bool (*is_cancelled)(void);  /* is called between writes; may be NULL */
 };
 
-/* Writes directly from the memory of the arrays. The file appears whole, or not at all. */
+/* Writes one array at a time, without a copy. The file appears whole, or not at all. */
 bool checkpoint_file_write(struct storage *storage, const char *path,
                            const gf_checkpoint *checkpoint,
                            const struct checkpoint_file_options *options, struct error *error);

@@ -8,6 +8,7 @@
 #define XXH_INLINE_ALL
 #include <xxhash.h>
 
+#include "storage/arrays.h"
 #include "storage/stored_array.h"
 
 enum {
@@ -21,15 +22,6 @@ struct file_plan {
     char *header;
     uint64_t data_bytes;
 };
-
-/* NULL: the array is outside of the subtree. */
-static const char *name_in_subtree(const char *name, const char *subtree)
-{
-    if (subtree == NULL)
-        return name;
-    const size_t n = strlen(subtree);
-    return strncmp(name, subtree, n) == 0 && name[n] == '.' ? name + n + 1 : NULL;
-}
 
 static bool select_arrays(struct file_plan *plan, const gf_state *state, struct error *error)
 {
@@ -182,7 +174,14 @@ static bool write_planned(const struct checkpoint_sink *sink, const struct file_
         return false;
     for (size_t i = 0; i < plan->n_stored; i++) {
         const struct stored_array *stored = &plan->stored[i];
-        if (!stored->is_number && !write_hashed(&to, stored->array->data, stored->bytes))
+        const void *data;
+        if (stored->is_number)
+            continue;
+        if (!array_read(stored->array, &data)) {
+            errno = ECANCELED;
+            return false;
+        }
+        if (!write_hashed(&to, data, stored->bytes))
             return false;
     }
     const uint64_t checksum = XXH3_64bits_digest(&to.hash);

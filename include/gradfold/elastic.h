@@ -47,6 +47,12 @@ typedef struct gf_array {
     /* The type as NumPy writes it, such as "|b1" or "<u4"; at most 15 characters. */
     const char *typestr;
     size_t item_bytes;
+    /* For an array on a device, whose `data` is NULL: returns a copy on the host, or NULL after an
+     * error, which ends the loop. The copy is borrowed until the next read() of any array, and at
+     * most as long as the state. Each call must give the same bytes. Only get_state() may give such
+     * an array, and it must not be a scalar. */
+    const void *(*read)(void *context);
+    void *context; /* is only passed to read() */
 } gf_array;
 
 /* All that an update changes: weights, the optimizer's moments, counters. */
@@ -246,11 +252,13 @@ typedef struct gf_checkpoint {
 
 /* Reads the newest checkpoint of an elastic job without joining the job. Unless allow_older is set,
  * live workers save their current step first. Uses the timeout of the client.
+ * subtree: borrowed for the call. Only the arrays whose names begin with this text and a dot are
+ * downloaded, and the `data` of the others is NULL. NULL: all arrays.
  * checkpoint: the caller's. GF_NOT_FOUND: there is no such job, or it has no checkpoint.
  * GF_UNAVAILABLE, unless allow_older is set: a server that does not answer may have a newer one.
  * GF_CONFLICT: the servers have two trainings of this name. */
-GF_API gf_code gf_checkpoint_read(gf_client *client, const char *job, bool allow_older,
-                                  gf_checkpoint **checkpoint, gf_error *error);
+GF_API gf_code gf_checkpoint_read(gf_client *client, const char *job, const char *subtree,
+                                  bool allow_older, gf_checkpoint **checkpoint, gf_error *error);
 GF_API void gf_checkpoint_free(gf_checkpoint *checkpoint); /* NULL is allowed */
 
 /* Sets *is_result if the job's newest checkpoint is its result: the planned steps are done, or a

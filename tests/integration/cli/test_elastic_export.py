@@ -2,13 +2,15 @@
 """How gradfoldctl exports an elastic job."""
 
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
 import tensor_file
 import xxhash
-from tool import FILE, USAGE, Case, node, numbers
+from tool import FILE, USAGE, Case, binary, node, numbers
 
 import gradfold
 
@@ -31,6 +33,39 @@ class ElasticJobs(Case):
             for index in loop.microbatches():
                 loop.push(index, LIKE, loss=step + index)
             loop.mean()
+
+    def test_a_subtree_has_the_arrays_of_the_whole_checkpoint(self):
+        """The long names need an index of several blobs, and the ones repeat a blob."""
+        random = np.random.default_rng(0)
+        sizes = 0, 1, 5000, 16383, 16384, 262144, 600001
+        state = {
+            key: {str(size): random.integers(0, 256, size, np.uint8) for size in sizes}
+            | {"ones": np.ones(200000), "x" * 100000: np.arange(3)}
+            for key in ("mode", "model", "models")
+        } | {"empty": {"a": np.zeros(0)}}
+        self.train(state, 1)
+        with gradfold.connect("%s:%d" % self.server.address) as client:
+            for key, expected in state.items():
+                arrays = gradfold.read_checkpoint(client, self.job, subtree=key).arrays
+                np.testing.assert_equal(arrays, expected)
+            with self.assertRaisesRegex(KeyError, "begins with 'mod.'"):
+                gradfold.read_checkpoint(client, self.job, subtree="mod")
+
+    def test_a_subtree_needs_no_memory_for_the_other_arrays(self):
+        def peak_bytes(*words):
+            script = (
+                "import resource, subprocess, sys; subprocess.run(sys.argv[1:], check=True); "
+                "print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss)"
+            )
+            server = "--server=%s:%d" % self.server.address
+            command = [sys.executable, "-c", script, binary(), "export", "-q", server, *words]
+            return int(subprocess.check_output(command)) * 1024
+
+        moments = np.ones(64 << 20, np.uint8)
+        self.train({"model": {"w": np.ones(1 << 20, np.uint8)}, "moments": moments}, 1)
+        whole = peak_bytes(self.job, self.path("whole"))
+        part = peak_bytes("--subtree=model", self.job, self.path("part"))
+        self.assertLess(part, whole - moments.nbytes / 2)
 
     def test_no_option_replaces_a_backup_by_an_earlier_state(self):
         state = {"model": {"w": np.zeros(2, np.float32)}}

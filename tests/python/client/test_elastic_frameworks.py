@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import gradfold
-from gradfold._elastic import state_trees
+from gradfold._elastic import device_arrays, state_trees
 
 STEPS, N = 11, 2
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of JAX, about Flax
@@ -194,3 +194,22 @@ def test_an_average_that_begins_in_the_memory_of_its_model_leaves_the_model_alon
     gradfold.ElasticLoop(client, name, state, np.zeros(1), N)
     assert later.weight.equal(first.weight)
     assert state["average"]["weight"].equal(2 * first.weight)
+
+
+def test_jax_arrays_of_a_device_are_saved_as_those_of_the_host(monkeypatch):
+    jax = pytest.importorskip("jax")
+    values = jax.numpy.arange(6.0).reshape(2, 3)
+    state = {
+        "float32": values,
+        "bfloat16": values.astype("bfloat16"),
+        "weak": jax.numpy.full(3, 1.5),
+        "keys": jax.random.split(jax.random.key(0)),
+    }
+    on_host = state_trees.SavedState(state)
+    monkeypatch.setattr(device_arrays, "_is_jax_on_device", lambda x: isinstance(x, jax.Array))
+    on_device = state_trees.SavedState(state)
+    assert on_device.definition == on_host.definition
+    for key in "float32", "bfloat16", "weak":
+        np.testing.assert_array_equal(
+            on_device.arrays[key].read(), on_host.arrays[key], strict=True
+        )

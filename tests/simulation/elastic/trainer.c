@@ -50,11 +50,12 @@ static void model_update(struct model_state *state, const float *means)
 
 static gf_state model_describe(struct model_state *state, gf_array arrays[static STATE_ARRAYS])
 {
-    arrays[0] = (gf_array){"weights", GF_I32, &world.elements, 1, state->weights, NULL, 0};
-    arrays[1] = (gf_array){"origin", GF_I64, NULL, 0, &state->origin, NULL, 0};
-    arrays[2] = (gf_array){"steps", GF_I64, NULL, 0, &state->steps, NULL, 0};
-    arrays[3] = (gf_array){"flaw", GF_I64, NULL, 0, &state->flaw, NULL, 0};
-    arrays[4] = (gf_array){"residue", GF_I64, NULL, 0, &state->residue, NULL, 0};
+    arrays[0] =
+        (gf_array){"weights", GF_I32, &world.elements, 1, state->weights, NULL, 0, NULL, NULL};
+    arrays[1] = (gf_array){"origin", GF_I64, NULL, 0, &state->origin, NULL, 0, NULL, NULL};
+    arrays[2] = (gf_array){"steps", GF_I64, NULL, 0, &state->steps, NULL, 0, NULL, NULL};
+    arrays[3] = (gf_array){"flaw", GF_I64, NULL, 0, &state->flaw, NULL, 0, NULL, NULL};
+    arrays[4] = (gf_array){"residue", GF_I64, NULL, 0, &state->residue, NULL, 0, NULL, NULL};
     return (gf_state){arrays, STATE_ARRAYS, NULL};
 }
 
@@ -201,7 +202,7 @@ static void *trainer_main(void *data)
     struct model_state *state = trainer->state;
     float *numbers = malloc(world.elements * sizeof *numbers);
     float *means = malloc(world.elements * sizeof *means);
-    const gf_array gradient = {"weights", GF_F32, &world.elements, 1, NULL, NULL, 0};
+    const gf_array gradient = {"weights", GF_F32, &world.elements, 1, NULL, NULL, 0, NULL, NULL};
     gf_array arrays[STATE_ARRAYS];
     const gf_loop_args args = {.size = sizeof args,
                                .job = JOB,

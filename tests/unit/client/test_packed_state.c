@@ -18,7 +18,7 @@ static int pack_original(void **state)
     static const uint64_t shape[] = {2, 3}, empty[] = {0, 5};
     static double data[] = {1, -2, 0.5, 1e300, -0.0, 7};
     const gf_array arrays[] = {
-        {.name = "w", .dtype = GF_F32, .shape = shape, .ndim = 2, .data = data},
+        {.name = "w.a", .dtype = GF_F32, .shape = shape, .ndim = 2, .data = data},
         {.name = "half", .dtype = GF_F16, .shape = shape, .ndim = 1, .data = data},
         {.name = "mask",
          .typestr = "|b1",
@@ -49,10 +49,28 @@ static struct packed_state first_bytes(uint64_t bytes)
     return packed;
 }
 
+/* Takes the bytes for the first blob of a state, and keeps the subtree "w". */
+static void check_subtree_is_in_bounds(const struct packed_state *first)
+{
+    const struct blob_name all[] = {{.bytes = first->bytes}, {.bytes = 8}, {.bytes = 64}};
+    struct packed_state part = {0};
+    packed_state_reserve_subtree(&part, all, 3, first, "w", NULL);
+    for (size_t i = 0; i < part.state.n_arrays; i++) {
+        const gf_array *array = &part.state.arrays[i];
+        uint64_t bytes = 0;
+        assert_int_equal(array->data != NULL, strncmp(array->name, "w.", 2) == 0);
+        assert_true(array_bytes(array, &bytes));
+        if (array->data != NULL)
+            assert_true((uint64_t)((uint8_t *)array->data - part.data) + bytes <= part.bytes);
+    }
+    packed_state_free(&part);
+}
+
 /* Returns whether the bytes are a state, and frees them. */
 static bool parse_and_compare(struct packed_state *packed)
 {
     char text[DIFFERENCE_TEXT_MAX];
+    check_subtree_is_in_bounds(packed);
     const gf_code code = packed_state_parse(packed, NULL);
     assert_true(code == GF_OK || (code == GF_MALFORMED && packed->state.n_arrays == 0));
     for (size_t i = 0; i < packed->state.n_arrays; i++) {
@@ -166,7 +184,8 @@ static void a_view_has_the_bytes_and_the_hash_of_a_copy(void **state)
         assert_int_equal(view.non_finite, copy.non_finite);
         assert_int_equal(view.n_blobs, copy.n_blobs);
         for (size_t k = 0; k < view.n_blobs; offset += view.blobs[k++].bytes)
-            assert_int_equal(memcmp(view.places[k], copy.data + offset, view.blobs[k].bytes), 0);
+            assert_int_equal(memcmp(view.places[k].data, copy.data + offset, view.blobs[k].bytes),
+                             0);
         assert_int_equal(offset, copy.bytes);
     }
     packed_state_free(&copy);

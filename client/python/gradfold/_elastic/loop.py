@@ -22,6 +22,7 @@ from gradfold._client.ffi import CODES, NAMES, CData, Struct, ffi, lib, to_str
 from gradfold._client.leaves import LeafType
 from gradfold._client.trees import Path, Tree, path_text
 from gradfold._elastic import folder, outer_step_limits, state_trees, torch_gradients
+from gradfold._elastic.device_arrays import DeviceArray
 from gradfold._elastic.log import log_line
 from gradfold._elastic.mean_memory import MeanMemory
 
@@ -55,13 +56,14 @@ def _memory_of(array: NDArray[Any]) -> CData:
     return ffi.from_buffer(array.reshape(-1).view(np.uint8))  # not each dtype has a buffer
 
 
-def _array_of(entry: CData) -> NDArray[Any]:
-    """Returns an array in the memory of a gf_array."""
+def _array_of(entry: CData, owner: object = None) -> NDArray[Any]:
+    """Returns an array in the memory of a gf_array. The array keeps `owner` alive."""
     dtype = np.dtype(NUMPY[NAMES[entry.dtype]] if entry.dtype else to_str(entry.typestr))
     shape = tuple(entry.shape[0 : entry.ndim])
     if not entry.dtype and dtype.itemsize != entry.item_bytes:
         raise ValueError(f"the checkpoint has a wrong type for {to_str(entry.name)!r}")
-    memory = ffi.buffer(entry.data, int(np.prod(shape)) * dtype.itemsize)
+    data = ffi.gc(entry.data, lambda _: owner)
+    memory = ffi.buffer(data, int(np.prod(shape)) * dtype.itemsize)
     return np.frombuffer(memory, dtype).reshape(shape)
 
 
@@ -70,10 +72,12 @@ class _Callbacks:
 
     def __init__(self, state: dict[Any, Tree], uncompared: Sequence[str]):
         self.exception: BaseException | None = None
-        self.lent: object = None  # what the library borrows from the last get_state()
+        self._lent: object = None  # what the library borrows from the last get_state()
+        self._copy: CData | None = None  # what the library borrows from the last read()
         self._state = state
         self._uncompared = uncompared
         self._has_loaded = False
+        self._read_function = self._wrap("const void *(void *)", self._read)
         self.functions = {
             "get_state": self._wrap("bool(void *, gf_state *)", self._get_state),
             "set_state": self._wrap("bool(void *, const gf_state *)", self._set_state),
@@ -86,7 +90,17 @@ class _Callbacks:
     def _keep_exception(self, _: type, error: BaseException, traceback: TracebackType) -> None:
         self.exception = error.with_traceback(traceback)
 
+    def end_loan(self) -> None:
+        """Frees what the library has borrowed."""
+        self._lent = self._copy = None
+
+    def _read(self, context: CData) -> CData:
+        self._copy = None  # first, so that the host never has two arrays
+        self._copy = _memory_of(ffi.from_handle(context).read())
+        return self._copy
+
     def _get_state(self, _: CData, out: CData) -> bool:
+        self.end_loan()
         saved = state_trees.SavedState(self._state, self._uncompared)
         entries = []
         for name, array in saved.arrays.items():
@@ -94,19 +108,23 @@ class _Callbacks:
             code = 0  # only `typestr` describes a dtype that the server cannot add
             if dtype and (DTYPES[dtype].is_in_numpy or name in saved.are_bfloat16):
                 code = CODES[dtype]
+            if isinstance(array, DeviceArray):
+                source = {"read": self._read_function, "context": ffi.new_handle(array)}
+            else:
+                source = {"data": _memory_of(array)}
             entries.append(
                 _fields_of(name, array.shape, code)
-                | {"data": _memory_of(array)}
-                | {"typestr": array.dtype.str.encode(), "item_bytes": array.itemsize}
+                | source
+                | {"typestr": array.dtype.str.encode(), "item_bytes": array.dtype.itemsize}
             )
         c_arrays, borrowed = _c_arrays(entries)
         outline = ffi.new("char[]", saved.definition.encode())
         out.arrays, out.n_arrays, out.tree_definition = c_arrays, len(entries), outline
-        self.lent = c_arrays, borrowed, outline
+        self._lent = c_arrays, borrowed, outline, entries
         return True
 
     def _set_state(self, _: CData, saved: CData) -> bool:
-        self.lent = None
+        self.end_loan()
         outline = to_str(saved.tree_definition)
         if not outline:
             raise ValueError(
@@ -203,19 +221,24 @@ class ElasticCheckpoint(NamedTuple):
     Attributes:
         step: The number of steps that the state has done.
         arrays: Each array of the state, by its path joined with dots, such as "model.weight".
-            NumPy has no bfloat16, so such an array has the bits as uint16.
+            NumPy has no bfloat16, so such an array has the bits as uint16. The arrays share one
+            block of memory, which is freed with the last of them.
     """
 
     step: int
     arrays: dict[str, NDArray[Any]]
 
 
-def read_checkpoint(client: Client, job: str, *, allow_older: bool = False) -> ElasticCheckpoint:
+def read_checkpoint(
+    client: Client, job: str, *, subtree: str | None = None, allow_older: bool = False
+) -> ElasticCheckpoint:
     """Reads the newest checkpoint of an elastic job, without joining the job.
 
     Args:
         client: Its `call_timeout` limits each request.
         job: The name of the job.
+        subtree: Downloads only the arrays below this path, such as "model", and removes the path
+            from their names.
         allow_older: Reads the newest checkpoint of the servers that answer at once. Otherwise live
             workers save their current step first, and a missing server is an error.
 
@@ -224,18 +247,25 @@ def read_checkpoint(client: Client, job: str, *, allow_older: bool = False) -> E
 
     Raises:
         NotFound: There is no such job, or it has no checkpoint.
+        KeyError: The checkpoint has no array below `subtree`.
         Unavailable: A newer checkpoint may exist, and `allow_older` is False.
         Conflict: The servers have two trainings of this name.
     """
     slot = ffi.new("gf_checkpoint **")
+    c_subtree = ffi.NULL if subtree is None else subtree.encode()
     try:
-        client._run(lib.gf_checkpoint_read, job.encode(), allow_older, slot)
-        state = slot[0].state
-        entries = state.arrays[0 : state.n_arrays] if state.n_arrays else []
-        copies = {to_str(entry.name): _array_of(entry).copy() for entry in entries}
-        return ElasticCheckpoint(slot[0].step, copies)
+        client._run(lib.gf_checkpoint_read, job.encode(), c_subtree, allow_older, slot)
     finally:
-        lib.gf_checkpoint_free(slot[0])
+        checkpoint = ffi.gc(slot[0], lib.gf_checkpoint_free)
+    state = checkpoint.state
+    prefix = "" if subtree is None else f"{subtree}."
+    by_name = {}
+    for entry in state.arrays[0 : state.n_arrays] if state.n_arrays else []:
+        if entry.data:
+            by_name[to_str(entry.name).removeprefix(prefix)] = _array_of(entry, checkpoint)
+    if prefix and not by_name:
+        raise KeyError(f"no array of job {job!r} has a name that begins with {prefix!r}")
+    return ElasticCheckpoint(checkpoint.step, by_name)
 
 
 class ElasticLoop:
@@ -435,7 +465,8 @@ class ElasticLoop:
 
     def _raise_exception_of_callback(self) -> None:
         callbacks = self._callbacks
-        exception, callbacks.exception, callbacks.lent = callbacks.exception, None, None
+        exception, callbacks.exception = callbacks.exception, None
+        callbacks.end_loan()
         if exception is not None:
             raise exception from None
 

@@ -18,7 +18,8 @@ from numpy.typing import NDArray
 from gradfold._client import leaves
 from gradfold._client.leaves import LeafType
 from gradfold._client.trees import BUILDERS, Path, Tree, open_container, path_text
-from gradfold._elastic import torch_state
+from gradfold._elastic import device_arrays, torch_state
+from gradfold._elastic.device_arrays import DeviceArray
 
 Definition = list[Any]  # the kind of a tree, followed by the values that this kind needs
 
@@ -114,6 +115,7 @@ class SavedState:
 
     Attributes:
         arrays: By name: the keys of the path, with dots. They may share memory with the state.
+            Those of a device are not copied yet.
         are_bfloat16: The names of the arrays that have the bits of bfloat16.
 
     Raises:
@@ -121,7 +123,7 @@ class SavedState:
     """
 
     def __init__(self, state: dict[Any, Tree], uncompared: Sequence[str] = ()):
-        self.arrays: dict[str, NDArray[Any]] = {}
+        self.arrays: dict[str, NDArray[Any] | DeviceArray] = {}
         self.are_bfloat16: set[str] = set()
         compared = {key: tree for key, tree in state.items() if key not in uncompared}
         self.definition = json.dumps(self._add(compared, ()), separators=(",", ":"))
@@ -134,14 +136,18 @@ class SavedState:
                 inner, description = torch_state.flatten(tree)
                 # It has the form of a container, in which stored_array.c finds the dtypes.
                 return ["tensor subclass", self._add(inner, path)[1], description]
-            converted = leaves.to_numpy(tree)
+            on_device = device_arrays.describe(tree)
+            converted = None if on_device else leaves.to_numpy(tree)
         except (TypeError, RuntimeError, KeyError) as error:
             raise TypeError(
                 f"cannot save state{path_text(path)}, a {type(tree).__name__}: {error}. "
                 + _FROZEN_ADVICE
             ) from error
+        if on_device:
+            return self._add_array(*on_device, path)
         if converted:
-            return self._add_array(*converted, path)
+            array, leaf_type = converted
+            return self._add_array(np.asarray(array, order="C"), leaf_type, path)
         if tree is None or isinstance(tree, (str, int)):
             return ["plain", tree]
         if stateful := _as_stateful(tree):
@@ -166,13 +172,15 @@ class SavedState:
             "arrays, numbers, strings, trees of these, and objects with load_state_dict()"
         )
 
-    def _add_array(self, array: NDArray[Any], leaf_type: LeafType, path: Path) -> Definition:
+    def _add_array(
+        self, array: NDArray[Any] | DeviceArray, leaf_type: LeafType, path: Path
+    ) -> Definition:
         if array.dtype.hasobject or array.dtype.names or array.dtype.kind == "T":
             raise TypeError(f"cannot save state{path_text(path)}: it has the dtype {array.dtype}")
         name = ".".join(map(str, path)).replace("\0", "?")
         while name in self.arrays:
             name += "'"
-        self.arrays[name] = np.asarray(array, order="C")
+        self.arrays[name] = array
         if leaf_type.detail == "bfloat16":
             self.are_bfloat16.add(name)
         return ["array", name, *leaf_type]
@@ -197,6 +205,7 @@ class StateLoader:
     def __init__(self, arrays: dict[str, NDArray[Any]]):
         self._arrays = arrays
         self._filled: list[_Filled] = []
+        self._weights: dict[Path, Any] = {}  # by the path of their moments in an optimizer
 
     def load(self, state: dict[Any, Tree], definition: str) -> None:
         """Raises ValueError if the definition has a tree that cannot be made from the state."""
@@ -214,8 +223,12 @@ class StateLoader:
         kind = definition[0]
         _refuse_bytes(old, path)  # pickle.loads() would also take an array in their place
         if stateful := None if leaves.is_array(old) else _as_stateful(old):
+            for index, weight in enumerate(torch_state.weights_beside_moments(old)):
+                self._weights[(*path, "state", index)] = weight
             _write(stateful, self._restore(stateful.read(), definition, path), path)
             return old
+        if kind == "array" and old is None:
+            return self._new(definition[1], LeafType(*definition[2:]), self._weight_beside(path))
         if kind == "array":
             return self._restore_array(old, definition[1], LeafType(*definition[2:]))
         if kind == "tensor subclass":
@@ -259,6 +272,18 @@ class StateLoader:
             return torch_state.unflatten(inner, description)
         except (TypeError, KeyError) as error:
             raise ValueError(f"cannot load state{path_text(path)}: {error}") from error
+
+    def _weight_beside(self, path: Path) -> Any:
+        """Returns the weight to whose device an optimizer will move this new array, or None.
+
+        The array goes there at once, or all moments would wait on the host beside the checkpoint.
+        """
+        if path[-1] == "step":  # PyTorch leaves it where it is
+            return None
+        for length in range(len(path)):
+            if path[:length] in self._weights:
+                return self._weights[path[:length]]
+        return None
 
     def _new(self, name: str, leaf_type: LeafType, old: Any) -> Any:
         return leaves.from_numpy(self._arrays[name].copy(), leaf_type, beside=old)

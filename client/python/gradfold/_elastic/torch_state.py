@@ -85,6 +85,18 @@ def check_optimizer(optimizer: Any) -> None:
             )
 
 
+def weights_beside_moments(owner: Any) -> list[Any]:
+    """Returns the weights of an optimizer that moves a loaded state to their devices, in the order
+    of its state_dict(). An optimizer that loads in its own way may keep its state on the host."""
+    if not is_instance(owner, "torch.optim", "Optimizer"):
+        return []
+    optimizer = getattr(owner, "optimizer", owner)  # Accelerate wraps it
+    usual_load = sys.modules["torch"].optim.Optimizer.load_state_dict
+    if getattr(type(optimizer), "load_state_dict", None) is not usual_load:
+        return []
+    return [weight for group in optimizer.param_groups for weight in group["params"]]
+
+
 def load_optimizer(optimizer: Any, saved: dict[str, Any]) -> None:
     """Keeps the dtypes of the state, which PyTorch would round to the dtypes of the weights."""
     torch = sys.modules["torch"]

@@ -20,9 +20,9 @@ from transformers.trainer_utils import get_last_checkpoint
 from _gradfold_startup import patches, worker_command
 from gradfold import errors
 from gradfold._client.client import Client
+from gradfold._client.ffi import ffi, lib
 from gradfold._elastic import folder
 from gradfold._elastic.log import log_line
-from gradfold._elastic.loop import read_checkpoint
 from gradfold._trainer import checks
 from gradfold._trainer.worker import Options, Worker
 from gradfold._util import env
@@ -42,8 +42,8 @@ def _job_exists(client: Client, job: str) -> bool:
     directory = os.environ.get(env.CHECKPOINT_DIR)
     if directory and folder.find_run(directory, job) != 0:
         return True
-    try:
-        read_checkpoint(client, job, allow_older=True)
+    try:  # unlike read_checkpoint(), this downloads nothing
+        client._run(lib.gf_checkpoint_is_result, job.encode(), ffi.new("bool *"))
     except errors.NotFound:
         return False
     return True
