@@ -22,7 +22,9 @@ gradfold_layer(elastic
         loop_job.c
         means.c
         member.c
+        memory_estimate.c
         metrics.c
+        neighbors.c
         open.c
         packed_state.c
         path_times.c

@@ -106,9 +106,9 @@ static void log_difference(struct loop_job *job, const struct comparison *c, uin
 }
 
 void comparison_end(struct loop_job *job, struct comparison *c, const struct step *step,
-                    const void *const *arrays, uint32_t weight)
+                    const void *const *arrays, uint32_t weight, const struct fingerprint *begun)
 {
-    struct fingerprint own = {0};
+    struct fingerprint own = *begun;
     char what[100] = "it has a NaN or an infinity";
     c->is_active = false;
     if (weight == 0) {

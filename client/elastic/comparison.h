@@ -41,9 +41,9 @@ void comparison_record(struct comparison *comparison, const struct step *step, u
 /* For a step with its mean. Sets `is_active` and `index`, and returns `is_active`. */
 bool comparison_next(struct comparison *comparison, const struct step *step);
 
-/* Compares the micro-batch `index`, and logs what differs. */
+/* Compares the micro-batch `index`, and logs what differs. begun: as for comparison_record() */
 void comparison_end(struct loop_job *job, struct comparison *comparison, const struct step *step,
-                    const void *const *arrays, uint32_t weight);
+                    const void *const *arrays, uint32_t weight, const struct fingerprint *begun);
 
 /* Logs once that two computations of a micro-batch differ by their rounding. */
 void log_rounding(struct loop_job *job, uint64_t step, uint32_t index, double distance);

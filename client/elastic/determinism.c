@@ -6,6 +6,7 @@
 
 #include "base/shape.h"
 #include "elastic/joining.h"
+#include "elastic/memory_estimate.h"
 #include "elastic/user_state.h"
 #include "link/report.h"
 
@@ -65,6 +66,13 @@ bool determinism_begin_step(gf_loop *loop)
      * only if the worker would otherwise compute for the job with an unchecked state. */
     if (loop->check.update != CHECK_DUE || (loop->updates == 0 && !computes_next))
         return true;
+    /* The step's mean is kept for the second update, too. */
+    const uint64_t copy_bytes =
+        loop->memory.state_bytes + layout_gradient_bytes(&loop->work.layout);
+    if (!memory_estimate_admits_copy(loop, copy_bytes, "the repeated update")) {
+        loop->check.update = CHECK_OVER;
+        return true;
+    }
     loop->check.update = CHECK_FIRST_TIME;
     const bool copies_now =
         loop->work.outcome != STEP_OPEN || loop->updates == 0 || loop->check.changes_state_early;
@@ -226,7 +234,7 @@ bool determinism_repeat_microbatch(gf_loop *loop, bool *repeats)
     *repeats = loop->check.microbatch == CHECK_FIRST_TIME;
     if (!*repeats)
         return true;
-    loop->check.microbatch = CHECK_SECOND_TIME;
+    loop->check.microbatch = loop->check.compares_gradients ? CHECK_SECOND_TIME : CHECK_OVER;
     if (!check_state_is_unchanged(loop))
         return fail_determinism_check(loop);
     return true;
@@ -237,6 +245,11 @@ bool determinism_begin_microbatch(gf_loop *loop)
     if (loop->check.microbatch != CHECK_DUE)
         return true;
     loop->check.microbatch = CHECK_FIRST_TIME;
+    /* A gradient that comes in pieces is gathered beside the copy of the first one. Without that
+     * memory, the check still sees whether the micro-batch changes the state. */
+    const uint64_t copy_bytes = 2 * layout_gradient_bytes(&loop->work.layout);
+    loop->check.compares_gradients =
+        memory_estimate_admits_copy(loop, copy_bytes, "the comparison of two gradients");
     return user_state_hash_arrays(loop, &loop->check.reference);
 }
 
@@ -319,7 +332,7 @@ bool determinism_check_push(gf_loop *loop, bool *counts)
 {
     *counts = loop->check.microbatch != CHECK_FIRST_TIME;
     loop->check.has_contributed |= *counts;
-    if (loop->check.microbatch == CHECK_OVER)
+    if (loop->check.microbatch == CHECK_OVER || !loop->check.compares_gradients)
         return true;
     return check_gradient_repeats(loop);
 }

@@ -18,10 +18,13 @@ static bool open_stream(gf_loop *loop, uint32_t weight)
 {
     struct gradient_stream *stream = &loop->stream;
     const struct layout *layout = &loop->work.layout;
-    const bool is_checked = loop->check.microbatch != CHECK_OVER || loop->comparison.is_active;
+    const struct determinism_check *check = &loop->check;
+    const bool is_compared_whole = check->microbatch != CHECK_OVER && check->compares_gradients;
+    const bool is_discarded = check->microbatch == CHECK_FIRST_TIME && !is_compared_whole;
     stream->is_open = true;
     stream->weight = weight;
-    if (!is_checked && step_takes_slices(&loop->work))
+    stream->only_samples = loop->comparison.is_active || is_discarded;
+    if (stream->only_samples || (!is_compared_whole && step_takes_slices(&loop->work)))
         return true;
     stream->gathered = malloc(layout->offsets[layout->n_gradients] + 1);
     stream->arrays = calloc(layout->n_gradients, sizeof *stream->arrays);
@@ -69,6 +72,10 @@ static bool take_slice(gf_loop *loop, const void *data)
     if (stream->gathered != NULL) {
         memcpy(stream->gathered + work->layout.offsets[slice->array] + slice->offset, data,
                slice->bytes);
+        return true;
+    }
+    if (stream->only_samples) {
+        fingerprint_add_slice(&work->layout, slice, data, &stream->fingerprint);
         return true;
     }
     while (work->layout.chunk_begins[stream->chunk + 1] <= index)

@@ -45,6 +45,11 @@ void layout_free(struct layout *layout);
 /* Marks the slices that are rounded, and adds them to the hash. */
 bool layout_set_rounding(struct loop_job *job, struct layout *layout, const gf_loop_args *args);
 
+static inline uint64_t layout_gradient_bytes(const struct layout *layout)
+{
+    return layout->offsets[layout->n_gradients];
+}
+
 static inline size_t layout_loss(const struct layout *layout)
 {
     return layout->n_gradients;

@@ -320,12 +320,11 @@ static void begin_components(struct local_sum *sum)
 
 /* A push uses shared memory only if all its components lie there. Returns where those are that are
  * no pair sums. */
-static const uint8_t *lend_block(struct component_memory *memory)
+static const uint8_t *move_others_to_block(struct component_memory *memory)
 {
     const struct pair_memory *pairs = &memory->pairs;
     if (pairs->blocks == NULL)
         return memory->data;
-    pairs->blocks->lent |= pairs->block_bit;
     if (memory->used == 0 || memory->used > pairs->blocks->block_bytes - pairs_bytes(pairs))
         return memory->data;
     return memcpy((uint8_t *)pairs->data + pairs_bytes(pairs), memory->data, memory->used);
@@ -335,8 +334,10 @@ static void end_components(struct local_sum *sum, uint32_t chunk, struct compone
 {
     pairs_take_shared_block(&sum->pairs[chunk], &sum->shared[chunk]); /* if it has no pair sum */
     pairs_move(&memory->pairs, &sum->pairs[chunk]);
-    const uint8_t *others = lend_block(memory);
-    sum->is_lent = memory->pairs.blocks != NULL;
+    const uint8_t *others = move_others_to_block(memory);
+    sum->is_lent = memory->pairs.blocks != NULL && !sum->is_single;
+    if (sum->is_lent)
+        memory->pairs.blocks->lent |= memory->pairs.block_bit;
     for (size_t i = 0; i < sum->n_components; i++) {
         gf_tensor *component = &sum->components[i];
         if (component->data == NULL)

@@ -15,6 +15,7 @@
 #include "elastic/finite.h"
 #include "elastic/folder.h"
 #include "elastic/gradient_stream.h"
+#include "elastic/memory_estimate.h"
 #include "elastic/recovery.h"
 #include "elastic/result.h"
 #include "elastic/user_state.h"
@@ -89,6 +90,8 @@ static bool check_has_outcome(gf_loop *loop, const char *function)
 /* If the worker needs a checkpoint first, loads that, and stays between steps. */
 static bool begin_step(gf_loop *loop)
 {
+    if (!memory_estimate_update(loop))
+        return false;
     if (!recovery_sync(loop, WANT(STEP)))
         return false;
     if (folder_has_shown_result(loop))
@@ -539,6 +542,17 @@ static void note_end_of_push(gf_loop *loop, uint32_t weight)
     loop->computing_from_us = clock_now_us();
 }
 
+/* The pieces of a micro-batch that is checked are not added before gf_loop_push(). */
+static bool wait_before_first_piece(gf_loop *loop)
+{
+    const bool is_checked = loop->check.microbatch != CHECK_OVER || loop->comparison.is_active;
+    if (loop->stream.is_open || is_checked)
+        return true;
+    if (!step_wait_for_sum(&loop->job, &loop->work))
+        return resume_step(loop);
+    return true;
+}
+
 bool gf_loop_add_pieces(gf_loop *loop, uint32_t index, const gf_piece *pieces, size_t n,
                         uint32_t weight)
 {
@@ -546,6 +560,8 @@ bool gf_loop_add_pieces(gf_loop *loop, uint32_t index, const gf_piece *pieces, s
         return end_call(loop, false);
     note_begin_of_push(loop, weight);
     bool is_ok = check_may_push(loop, index, weight);
+    if (is_ok)
+        is_ok = wait_before_first_piece(loop);
     for (size_t i = 0; is_ok && weight > 0 && i < n; i++)
         is_ok = gradient_stream_add(loop, &pieces[i], weight);
     return end_call(loop, is_ok);
@@ -578,7 +594,8 @@ static bool push_microbatch(gf_loop *loop, uint32_t index, const void *const *gr
     loop->work.until_push_us = weight > 0 ? MAX(clock_now_us() - loop->computing_from_us, 1) : 0;
     if (!loop->comparison.is_active)
         return add_pushed(loop, weight);
-    comparison_end(&loop->job, &loop->comparison, &loop->work, loop->pushed, weight);
+    comparison_end(&loop->job, &loop->comparison, &loop->work, loop->pushed, weight,
+                   &loop->stream.fingerprint);
     return true;
 }
 

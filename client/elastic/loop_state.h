@@ -8,6 +8,7 @@
  *   finite.h        the refusal of NaNs and infinities
  *   folder.h        the checkpoint folder
  *   determinism.c   the determinism check
+ *   memory_estimate.h   the host memory that the job needs on this machine
  *   diagnostics.c   warnings about a worker's state and speed
  *   user_state.c    all reads and writes of the program's state */
 #pragma once
@@ -18,6 +19,7 @@
 #include "elastic/comparison.h"
 #include "elastic/device_state.h"
 #include "elastic/metrics.h"
+#include "elastic/neighbors.h"
 #include "storage/checkpoint_folder.h"
 
 /* Where the program is. loop.c has the table of the transitions. */
@@ -50,13 +52,28 @@ struct determinism_check {
     struct packed_state before_hashes;  /* of its arrays */
     struct packed_state reference;      /* hashes before the micro-batch, or after the update */
     struct packed_state first_gradient; /* of the repeated micro-batch */
+    bool compares_gradients;            /* the host has memory for `first_gradient` */
     bool changes_state_early; /* the program changes its state before a step has its mean */
     bool has_contributed;     /* this worker has added a micro-batch, or has begun the run */
 };
 
+/* See elastic/memory_estimate.h. */
+struct memory_estimate {
+    bool is_active; /* false: the job is too small to matter */
+    uint64_t limit_bytes;
+    bool is_limit_given; /* by GRADFOLD_HOST_MEMORY */
+    bool is_container;   /* a control group sets the limit */
+    struct neighbors neighbors;
+    unsigned workers;       /* of the job under this limit, at the last count */
+    uint64_t program_bytes; /* host memory of this worker without gradfold */
+    uint64_t state_bytes;   /* with the optimizer's moments */
+    uint64_t updated_ms;
+};
+
 /* See elastic/gradient_stream.h. */
 struct gradient_stream {
-    bool is_open; /* the current micro-batch has got a piece */
+    bool is_open;      /* the current micro-batch has got a piece */
+    bool only_samples; /* the micro-batch is not added, so only its fingerprint is taken */
     uint32_t weight;
     size_t n_begun;       /* one more than the gradient of the last piece */
     size_t slice;         /* that gets the next byte */
@@ -125,6 +142,7 @@ struct gf_loop {
     struct loop_folder *folder; /* NULL: the worker has no checkpoint folder */
     struct determinism_check check;
     struct comparison comparison;
+    struct memory_estimate memory;
     uint64_t behind_since_ms;   /* when the worker found itself behind the job; 0: it is not */
     uint64_t behind_since_step; /* steps that the job had done then */
 };

@@ -8,6 +8,7 @@
 #include "elastic/folder.h"
 #include "elastic/gradient_stream.h"
 #include "elastic/joining.h"
+#include "elastic/memory_estimate.h"
 #include "elastic/recovery.h"
 #include "elastic/user_state.h"
 #include "link/report.h"
@@ -154,6 +155,8 @@ static bool loop_init(gf_loop *loop, gf_client *client, const gf_loop_args *args
     determinism_init(loop);
     if (!check_initial_state(loop))
         return false;
+    if (!memory_estimate_init(loop))
+        return false;
     return folder_open(loop, args->checkpoint_dir);
 }
 
@@ -264,6 +267,7 @@ void gf_loop_close(gf_loop *loop)
     metrics_free(&loop->metrics);
     gradient_stream_free(&loop->stream);
     determinism_free(&loop->check);
+    memory_estimate_free(&loop->memory);
     packed_state_free(&loop->fetched.packed);
     device_state_free(&loop->device_state);
     free((void *)(uintptr_t)loop->args.settings);

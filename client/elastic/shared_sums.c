@@ -17,6 +17,8 @@ enum {
 static unsigned count_blocks(const struct local_sum *sum)
 {
     uint64_t bytes = 0;
+    if (sum->is_single)
+        return 1;
     for (uint32_t chunk = 0; chunk < sum->layout->n_chunks; chunk++)
         bytes += sum->shared[chunk].block_bytes;
     return (unsigned)MIN(MAX(SPARE_BLOCKS_BYTES / bytes, SHARED_BLOCKS_MIN), SHARED_BLOCKS_MAX);
@@ -53,6 +55,13 @@ static bool has_forgotten_buffer(const struct shared_sums *shared)
     return false;
 }
 
+void shared_sums_drop_forgotten(struct shared_sums *shared, struct local_sum *sum,
+                                struct uploads *uploads)
+{
+    if (!uploads_are_running(uploads) && has_forgotten_buffer(shared))
+        shared_sums_drop(shared, sum, uploads);
+}
+
 static bool is_sent_on(const struct loop_job *job, const struct layout *layout, uint32_t chunk,
                        const struct link *link)
 {
@@ -87,8 +96,7 @@ void shared_sums_prepare(struct loop_job *job, struct shared_sums *shared, struc
     const struct layout *layout = sum->layout;
     if (layout->offsets[layout->n_gradients] < GRADIENT_BYTES_MIN)
         return;
-    if (!uploads_are_running(uploads) && has_forgotten_buffer(shared))
-        shared_sums_drop(shared, sum, uploads);
+    shared_sums_drop_forgotten(shared, sum, uploads);
     for (uint32_t chunk = 0; chunk < layout->n_chunks; chunk++) {
         struct link *link = placement_of_chunk(job, layout, chunk).link;
         if (sum->shared[chunk].data == NULL && buffer_may_ask(job->client, link))

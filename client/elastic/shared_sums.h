@@ -6,6 +6,9 @@
  * 3. When the worker has the step's mean, the server has folded all that it has accepted. So the
  *    blocks are free again.
  *
+ * A worker with a single sum has one block for each chunk, and does not lend it. The server copies the
+ * push before it answers, and the worker waits for that answer before it adds again.
+ *
  * What can go wrong:
  *   1  the connection shares no memory, or the server refuses   the sums travel through the socket
  *   2  all blocks are lent                                       that sum travels through the socket
@@ -33,6 +36,11 @@ bool shared_sums_are_scarce(const struct shared_sums *shared, const struct local
 
 /* Step 3. */
 void shared_sums_end_loans(struct local_sum *sum);
+
+/* Gives the buffers up if a connection has ended, because its server may still read a push that has
+ * got no answer. The sum must be empty. */
+void shared_sums_drop_forgotten(struct shared_sums *shared, struct local_sum *sum,
+                                struct uploads *uploads);
 
 /* Gives all buffers up. The sum must be empty, and no upload may be running. */
 void shared_sums_drop(struct shared_sums *shared, struct local_sum *sum, struct uploads *uploads);

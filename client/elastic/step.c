@@ -39,6 +39,7 @@ bool step_init(struct loop_job *job, struct step *step, const gf_loop_args *args
     step->cache_bytes = (cache_mib != NULL ? strtoull(cache_mib, NULL, 10) : CACHE_MIB) << 20;
     step->pushes_alone = is_yes(getenv("GRADFOLD_PUSH_ALONE"));
     step->idle_steps_max = IDLE_STEPS;
+    step->spare_memory_bytes = UINT64_MAX;
     if (!layout_init(job, &step->layout, args->gradients, args->n_gradients,
                      args->has_metrics ? args->microbatches : 0))
         return false;
@@ -207,6 +208,8 @@ static void report_checkpoint_facts(struct step *step, Gradfold__V1__Claim *clai
     SET(claim, checkpoint_every, step->checkpoint_every);
     SET(claim, mean_bytes, layout->offsets[layout->n_arrays] + entries * BOOKKEEPING_BYTES);
     SET(claim, cache_bytes, step->cache_bytes);
+    if (step->spare_memory_bytes != UINT64_MAX)
+        SET(claim, spare_memory_bytes, step->spare_memory_bytes);
     SET(claim, save_ms, step->save_ms);
     step->save_ms = 0;
 }
@@ -253,7 +256,8 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
     SET(&claim, chunks, step->layout.n_chunks);
     SET(&claim, long_path_ms, server_long_path_ms(job, job->servers->target));
     SET(&claim, wants_one_assignment,
-        may_keep_mean(step) || shared_sums_are_scarce(&step->shared, &step->sum));
+        may_keep_mean(step) || step->sum.is_single ||
+            shared_sums_are_scarce(&step->shared, &step->sum));
     job->servers->away_ms =
         whole_ms(MAX(usual_microbatch_us(step), recent_times_usual(&step->pause_times)));
     SET(&claim, presence_ms, servers_presence_ms(job->servers));
@@ -313,6 +317,7 @@ static void begin_assignment(struct step *step, struct assignment assignment)
 {
     step->assignment = assignment;
     step->n_added = 0;
+    step->has_waited_for_sum = false;
     step->weights = (struct assignment_weights){0};
     step->deaths = 0;
     step->idle_steps = 0;
@@ -516,8 +521,18 @@ static bool open_step(struct loop_job *job, struct step *step)
     return means_begin_step(job, &step->means);
 }
 
+/* The number of sums changes only while no push uses one. The sum is empty at the start of a step. */
+static void choose_number_of_sums(struct step *step)
+{
+    if (step->sum.is_single == step->is_memory_tight || uploads_are_running(&step->uploads))
+        return;
+    shared_sums_drop(&step->shared, &step->sum, &step->uploads);
+    step->sum.is_single = step->is_memory_tight;
+}
+
 static bool prepare_exchange(struct loop_job *job, struct step *step)
 {
+    choose_number_of_sums(step);
     if (may_keep_mean(step))
         return true;
     shared_sums_prepare(job, &step->shared, &step->sum, &step->uploads);
@@ -767,6 +782,21 @@ bool step_takes_slices(const struct step *step)
     return true;
 }
 
+/* No answer to a push depends on another worker, so this wait cannot deadlock. */
+bool step_wait_for_sum(struct loop_job *job, struct step *step)
+{
+    if (!step->sum.is_single || step->has_waited_for_sum || step->assignment.microbatches == 0)
+        return true;
+    stopwatch_switch(&step->stopwatch, TIME_SENDING);
+    const bool is_sent = uploads_wait(job, &step->uploads);
+    stopwatch_switch(&step->stopwatch, TIME_COMPUTING);
+    if (!is_sent)
+        return false;
+    shared_sums_drop_forgotten(&step->shared, &step->sum, &step->uploads);
+    step->has_waited_for_sum = true;
+    return true;
+}
+
 bool step_add_slice(struct loop_job *job, struct step *step, uint32_t chunk, size_t slice,
                     const void *data, uint32_t weight)
 {
@@ -803,6 +833,8 @@ bool step_add(struct loop_job *job, struct step *step, const void *const *arrays
     }
     if (step->assignment.microbatches == 0) /* it was dropped, so the micro-batch is not needed */
         return true;
+    if (!step_wait_for_sum(job, step))
+        return false;
     aim_sum_at_microbatch(step);
     const bool is_last = ++step->n_added == step->assignment.microbatches;
     if (is_last && step->keeps_mean)

@@ -43,7 +43,9 @@ struct step {
     struct means means;
     uint32_t microbatches;
     uint32_t checkpoint_every;
-    uint64_t cache_bytes;   /* see the message Claim */
+    uint64_t cache_bytes;        /* see the message Claim */
+    bool is_memory_tight;        /* the worker keeps one exact sum: see elastic/memory_estimate.h */
+    uint64_t spare_memory_bytes; /* see the message Claim; UINT64_MAX: unknown */
     bool pushes_alone;      /* the worker never keeps a mean, so that others can replay each step */
     char name[64];          /* of this worker, for people */
     uint64_t planned_steps; /* 0: unknown */
@@ -59,6 +61,7 @@ struct step {
     struct assignment assignment; /* empty: there is none */
     gf_op *begin_marker;          /* NULL: the assignment is not opened */
     bool keeps_mean;              /* the assignment is the whole step, and is not pushed */
+    bool has_waited_for_sum;      /* see step_wait_for_sum() */
     uint32_t n_added;
     struct assignment_weights weights;
     uint32_t deaths; /* workers that were lost in micro-batch `fatal` */
@@ -111,6 +114,10 @@ bool step_next(struct loop_job *job, struct step *step, uint32_t *index);
 
 /* Tells the server that the worker begins the last index again. */
 bool step_repeat(struct loop_job *job, struct step *step);
+
+/* A worker with a single sum waits until its last assignment has left that memory. step_add() does
+ * that by itself, but step_add_slice() does not. */
+bool step_wait_for_sum(struct loop_job *job, struct step *step);
 
 /* Adds the micro-batch of the last index. arrays: see elastic/local_sum.h; all NULL for the weight 0. */
 bool step_add(struct loop_job *job, struct step *step, const void *const *arrays, uint32_t weight);

@@ -378,6 +378,14 @@ bool uploads_collect(struct loop_job *job, struct uploads *uploads)
     return true;
 }
 
+bool uploads_wait(struct loop_job *job, struct uploads *uploads)
+{
+    while (uploads_are_running(uploads))
+        if (!upload_collect(job, uploads, oldest_upload(uploads), true))
+            return false;
+    return true;
+}
+
 /* -- Pushes -- */
 
 static struct upload *upload_begin(struct uploads *uploads, struct upload *upload, uint64_t step)

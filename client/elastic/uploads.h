@@ -100,6 +100,9 @@ bool uploads_push_kept_step(struct loop_job *job, const struct uploads *uploads,
 /* Processes the answers that have arrived. */
 bool uploads_collect(struct loop_job *job, struct uploads *uploads);
 
+/* Waits for all answers, and processes them. */
+bool uploads_wait(struct loop_job *job, struct uploads *uploads);
+
 void uploads_cancel(struct uploads *uploads);
 
 /* The step is over: cancels all pushes that are not sent yet. */

@@ -50,6 +50,21 @@ bool user_state_view(gf_loop *loop, struct packed_state *view)
     return pack_state(loop, view, packed_state_view);
 }
 
+bool user_state_measure(gf_loop *loop, struct state_size *size)
+{
+    gf_state state;
+    if (!get_state(loop, &state))
+        return false;
+    *size = (struct state_size){0};
+    for (size_t i = 0; i < state.n_arrays; i++) {
+        uint64_t bytes = 0;
+        if (array_bytes(&state.arrays[i], &bytes))
+            size->bytes += bytes;
+        size->is_on_device |= state.arrays[i].read != NULL;
+    }
+    return true;
+}
+
 static bool have_same_type(const gf_array *a, const gf_array *b)
 {
     uint64_t a_bytes = 0, b_bytes = 0;

@@ -22,3 +22,11 @@ bool user_state_compare(gf_loop *loop, const struct packed_state *hashes, bool *
 
 /* Replaces the program's state by loop.fetched. */
 bool user_state_take_fetched(gf_loop *loop);
+
+struct state_size {
+    uint64_t bytes;
+    bool is_on_device; /* some array is not in the host's memory */
+};
+
+/* Reads no array. */
+bool user_state_measure(gf_loop *loop, struct state_size *size);

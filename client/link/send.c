@@ -58,7 +58,7 @@ static gf_code send_check(const struct link *link, const struct request *request
     if (body_max != 0 && request->body_bytes > body_max)
         return report(error, GF_TOO_LARGE,
                       "the body has %" PRIu64 " bytes, the server's limit is %" PRIu64
-                      " (--max-body-bytes)",
+                      " (GRADFOLDD_MAX_BODY_BYTES)",
                       request->body_bytes, body_max);
     return GF_OK;
 }

@@ -123,6 +123,9 @@ typedef struct gf_loop_args {
     /* The Python with fsspec for a checkpoint_dir that is a URL, unless $GRADFOLD_PYTHON names one;
      * copied. NULL: python3. */
     const char *python;
+    /* The bytes that the first update will add to the state, such as the moments that an optimizer
+     * creates then. Is used only for the estimate of the host memory: see docs/memory.md. */
+    uint64_t later_state_bytes;
 } gf_loop_args;
 
 /* Consecutive bytes of one gradient. */

@@ -309,6 +309,8 @@ struct claim_offer {
     uint32_t long_path_ms;
     uint64_t mean_bytes;
     uint64_t cache_bytes;
+    bool has_spare_memory_bytes;
+    uint64_t spare_memory_bytes;
     uint32_t presence_ms;
     const uint32_t *servers;
     size_t n_servers;

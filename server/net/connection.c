@@ -71,8 +71,9 @@ static void charge_header(struct connection *c)
         c->header_bytes = bytes;
         return;
     }
-    error_set(&error, CODE_RESOURCE_EXHAUSTED,
-              "the headers of all clients need too much memory; try again later (--memory)");
+    error_set(
+        &error, CODE_RESOURCE_EXHAUSTED,
+        "the headers of all clients need too much memory; try again later (GRADFOLDD_MEMORY)");
     connection_refuse(c, 0, &error);
     c->state = CONNECTION_DRAINING;
 }

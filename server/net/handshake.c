@@ -261,7 +261,7 @@ enum code handshake_report_no_place(const struct net *net, struct error *error)
 {
     const char *cause = net->config.lacks_descriptors
                             ? "its hard limit of file descriptors, 'ulimit -Hn'"
-                            : "--max-connections";
+                            : "GRADFOLDD_MAX_CONNECTIONS";
     return error_set(error, CODE_RESOURCE_EXHAUSTED,
                      "too many connections: the server accepts %u (%s)",
                      net->config.max_connections, cause);

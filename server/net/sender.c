@@ -109,7 +109,7 @@ enum code send_queue_add(struct send_queue *q, const Gradfold__V1__Response *res
     if (share > 0 && !budget_charge(q->budget, share))
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the responses that clients have not read need too much memory; try again "
-                         "later (--memory)");
+                         "later (GRADFOLDD_MEMORY)");
     struct send_item *p = send_item_for(q, FRAME_PREFIX_BYTES + n, pull, fd);
     if (!p) {
         budget_discharge(q->budget, share);

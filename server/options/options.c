@@ -1,12 +1,11 @@
 #include "options/options.h"
 
-#include <fcntl.h>
-#include <limits.h>
 #include <sched.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
 
+#include "base/host_memory.h"
 #include "core/limits.h"
 #include "proto/transport.h"
 
@@ -249,64 +248,10 @@ void options_print_help(FILE *out)
 
 /* -- Defaults that depend on the machine -- */
 
-/* The limit in a file of the control group. "max" or no file: no limit. */
-static uint64_t control_group_limit(const char *path)
-{
-    char text[32] = "";
-    int fd = open(path, O_RDONLY | O_CLOEXEC);
-    if (fd < 0)
-        return UINT64_MAX;
-    ssize_t n = read(fd, text, sizeof text - 1);
-    close(fd);
-    return n > 0 && text[0] >= '1' && text[0] <= '9' ? strtoull(text, NULL, 10) : UINT64_MAX;
-}
-
-/* The smallest limit from the group up to the root. Inside a container, the root is the group of
- * the container. */
-static uint64_t least_limit(const char *root, char *group, const char *name)
-{
-    char path[2 * PATH_MAX];
-    uint64_t least = UINT64_MAX;
-    for (char *end = group + strcspn(group, "\n"); end != NULL; end = strrchr(group, '/')) {
-        *end = '\0';
-        snprintf(path, sizeof path, "%s%s/%s", root, group, name);
-        uint64_t limit = control_group_limit(path);
-        least = limit < least ? limit : least;
-    }
-    return least;
-}
-
-uint64_t control_group_memory(const char *groups, const char *root)
-{
-    char line[PATH_MAX];
-    char version_1[PATH_MAX];
-    uint64_t least = UINT64_MAX;
-    FILE *file = fopen(groups, "re");
-    snprintf(version_1, sizeof version_1, "%s/memory", root);
-    while (file != NULL && fgets(line, sizeof line, file) != NULL) {
-        char *group = strchr(line, '/');
-        uint64_t limit = UINT64_MAX;
-        if (strncmp(line, "0::/", 4) == 0)
-            limit = least_limit(root, group, "memory.max");
-        else if (strstr(line, ":memory:/") != NULL)
-            limit = least_limit(version_1, group, "memory.limit_in_bytes");
-        least = limit < least ? limit : least;
-    }
-    if (file != NULL)
-        fclose(file);
-    return least;
-}
-
 void machine_detect(struct machine *machine)
 {
-    const uint64_t limit = control_group_memory("/proc/self/cgroup", "/sys/fs/cgroup");
-    long pages = sysconf(_SC_PHYS_PAGES);
-    long page = sysconf(_SC_PAGESIZE);
     cpu_set_t set;
-    machine->memory_bytes =
-        pages > 0 && page > 0 ? (uint64_t)pages * (uint64_t)page : UINT64_C(1) << 30;
-    if (limit < machine->memory_bytes)
-        machine->memory_bytes = limit;
+    machine->memory_bytes = host_memory_read().limit_bytes;
     long cpus = sysconf(_SC_NPROCESSORS_ONLN);
     if (sched_getaffinity(0, sizeof set, &set) == 0) /* fails on machines with over 1024 CPUs */
         cpus = CPU_COUNT(&set);

@@ -66,10 +66,6 @@ struct machine {
 
 void machine_detect(struct machine *machine);
 
-/* The smallest memory limit of the process's control group and of those around it, such as
- * MemoryMax= of a service. groups: /proc/self/cgroup. root: /sys/fs/cgroup. UINT64_MAX: none. */
-uint64_t control_group_memory(const char *groups, const char *root);
-
 extern const struct command_option options_table[];
 
 enum options_outcome {

@@ -143,7 +143,7 @@ const char *disk_store_why_full(struct store *store)
     const struct disk_store *w = on_disk(store);
     return w->full || w->almost_full ? "its file system has no space for the write-ahead log"
                                      : "the write-ahead log has reached its limit, which grows "
-                                       "with --memory; jobs can use fewer and "
+                                       "with GRADFOLDD_MEMORY; jobs can use fewer and "
                                        "larger pushes, or a lower retain_rounds";
 }
 

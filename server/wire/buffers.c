@@ -51,7 +51,7 @@ enum code buffers_reserve(struct buffers *b, struct budget *budget, uint64_t num
     if (!budget_charge(budget, bytes))
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "with its %" PRIu64 " bytes, the buffers of all clients would exceed the "
-                         "server's limit of %" PRIu64 " bytes (--memory)",
+                         "server's limit of %" PRIu64 " bytes (GRADFOLDD_MEMORY)",
                          bytes, budget->bytes_max);
     return CODE_OK;
 }

@@ -344,6 +344,8 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
         .long_path_ms = from->long_path_ms,
         .mean_bytes = from->mean_bytes,
         .cache_bytes = from->cache_bytes,
+        .has_spare_memory_bytes = from->has_spare_memory_bytes,
+        .spare_memory_bytes = from->spare_memory_bytes,
         .servers = from->servers,
         .n_servers = from->n_servers,
         .paths = paths,

@@ -25,6 +25,7 @@ from _gradfold_startup.imports import after_import
 
 DIRECTORY = "GRADFOLD_WORKER_REPORTS"  # the variable with the directory of the reports
 NUMBER = "GRADFOLD_WORKER_NUMBER"  # the variable that tells the workers of one command apart
+COUNT = "GRADFOLD_WORKER_COUNT"  # the variable with the number of workers of the command
 CHECKPOINT_EVERY = "GRADFOLD_WORKER_CHECKPOINT_EVERY"
 _JOB = "GRADFOLD_JOB"
 # The first words of the programs with which pools of processes start their children

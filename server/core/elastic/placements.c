@@ -22,10 +22,10 @@ enum {
     KEPT_MEANS_USUAL = 5,     /* a worker that freezes for so many steps needs no checkpoint */
     KEPT_MEANS_FOR_JOIN = 16, /* a worker may load its checkpoint for so many steps */
     SPARE_MEMORY_DIVISOR = 8, /* extra means take at most this fraction of the free memory */
-    /* What a job needs beside its kept means, in means: the mean that closes, one push, one for
-     * checkpoints, and 8 for the accumulators of bfloat16. Those of float32 need only 4, but no
+    /* What a job needs beside its kept means, in means: the mean that closes, one for pushes, one
+     * for checkpoints, and 4 for the accumulators of bfloat16. Those of float32 need only 2, but no
      * claim has the dtype. core/rounds/admission.c has the exact formula. */
-    WORKING_MEANS = 11
+    WORKING_MEANS = 7
 };
 
 /* -- Positions -- */
@@ -193,7 +193,12 @@ static void plan_means(const struct core *core, const struct worker *asker,
     const uint64_t limit = /* a shard retains one more */
         least(LIMIT_RETAIN_ROUNDS, LIMIT_RETAINED_WORKERS / elastic->spec.microbatches) - 1;
     const uint64_t wanted = least(most(cached, KEPT_MEANS_FOR_JOIN), limit);
-    next->kept_means = (uint32_t)most(least(spare, wanted), usual);
+    /* The server's limit does not know of the workers on its machine. */
+    const uint64_t beside_workers = claim->has_spare_memory_bytes
+                                        ? least(claim->spare_memory_bytes / shard_bytes, limit)
+                                        : limit;
+    next->kept_means =
+        (uint32_t)least(most(least(spare, wanted), usual), KEPT_MEANS_MIN + beside_workers);
     next->cached_means = (uint32_t)least(cached, next->kept_means);
     next->first_mean = next->base.step;
 }

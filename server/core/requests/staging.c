@@ -130,7 +130,7 @@ static bool serve_push(struct core *core, struct update *update, struct peer *pe
             intake_refuse(
                 core, update, peer, CODE_RESOURCE_EXHAUSTED,
                 "the memory of the job is still borrowed by a round whose sums have extreme "
-                "values (--memory)");
+                "values (GRADFOLDD_MEMORY)");
         return core->has_stuck_borrower;
     }
     if (part->kind == PART_CHECKPOINT) {

@@ -11,8 +11,8 @@
  *     early, and the part needs P.
  *   - A small part gets accumulators in any case, so its workers can push a node many times.
  *   - An internal part begins with the sums of one round.
- *   - The mean gradients of an elastic job have room for a few more chunks, which slow senders can
- *     hold. The room for its checkpoints comes with their lists: see core/elastic/checkpoint.h.
+ *   - The mean gradients of an elastic job need S / 2 + 8 × E in place of S + 16 × E, and room for
+ *     a few more chunks, which slow senders can hold. The room for its checkpoints comes with their lists: see core/elastic/checkpoint.h.
  *   - The room for keys that clients put begins with the first put, and grows with them.
  *   - A part with error feedback also needs the residuals of two rounds. */
 #include "core/rounds/admission.h"
@@ -60,14 +60,32 @@ static uint64_t all_sums(const struct part *part)
 /* Room for a push of all nodes, also if each node has a push of its own. */
 static uint64_t one_push(const struct part *part)
 {
-    return part->grads_bytes + part->tape.size * (sizeof(struct push) + TERM_BYTES);
+    /* An elastic job pushes chunks, and stages half a model of them: see requests/staging.c. */
+    const uint64_t bytes =
+        part_takes_partial_sums(part) ? part->grads_bytes / 2 : part->grads_bytes;
+    return bytes + part->tape.size * (sizeof(struct push) + TERM_BYTES);
+}
+
+/* The gradients of one step are so similar in size that they hardly ever need a second double, unless
+ * they are doubles themselves. If they do, the reservation grows. */
+static uint64_t accumulator_elements_bytes(const struct part *part)
+{
+    if (!part_takes_partial_sums(part))
+        return part->elements * ACCUMULATOR_ELEMENT_BYTES;
+    return most(part->elements * sizeof(double), 2 * part->grads_bytes);
 }
 
 static uint64_t all_accumulators(const struct part *part)
 {
     const uint64_t blocks = part->elements / 32; /* more than their `struct block` */
-    return part->elements * ACCUMULATOR_ELEMENT_BYTES + blocks +
-           part->tape.size * ACCUMULATOR_NODE_BYTES;
+    return accumulator_elements_bytes(part) + blocks + part->tape.size * ACCUMULATOR_NODE_BYTES;
+}
+
+static uint64_t extreme_accumulators(const struct part *part)
+{
+    const uint64_t usual_element_bytes =
+        part_takes_partial_sums(part) ? sizeof(double) : ACCUMULATOR_ELEMENT_BYTES;
+    return all_accumulators(part) / usual_element_bytes * EXTREME_ELEMENT_BYTES;
 }
 
 static bool is_better_folded_early(const struct part *part, uint64_t pushes_bytes)
@@ -148,9 +166,7 @@ struct reservation admission_reservation_for_pushes(const struct part *part, uin
         reservation.staging = most(reservation.staging, open_bytes + cost + open_bytes / 8);
     else if (reservation.accumulators == 0)
         reservation.accumulators = all_accumulators(part);
-    else if (is_stuck && reservation.accumulators <= all_accumulators(part) /
-                                                         ACCUMULATOR_ELEMENT_BYTES *
-                                                         EXTREME_ELEMENT_BYTES)
+    else if (is_stuck && reservation.accumulators <= extreme_accumulators(part))
         reservation.accumulators +=
             most(left_of(reservation.accumulators, all_accumulators(part)), WIDE_BLOCK_BYTES);
     else if (is_stuck) /* the system has no memory for accumulators */
@@ -295,7 +311,7 @@ enum code admission_check(const struct core *core, const struct job *job, const 
     if (more > free_bytes)
         return error_set(&reply->error, CODE_RESOURCE_EXHAUSTED,
                          "%s %" PRIu64 " bytes (%" PRIu64 " MiB) of memory, and %" PRIu64
-                         " of %" PRIu64 " are free (--memory)",
+                         " of %" PRIu64 " are free (GRADFOLDD_MEMORY)",
                          needs, more, mib, free_bytes, core->memory.max);
     return CODE_OK;
 }

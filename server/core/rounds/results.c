@@ -9,7 +9,8 @@
 enum {
     /* Data of different segments starts at different offsets, to use all sets of the cache. */
     OFFSETS = 8,
-    OFFSET_STEP = 512, /* alignment in bytes that O_DIRECT needs */
+    OFFSET_STEP = 512,          /* alignment in bytes that O_DIRECT needs */
+    LARGE_MEAN_BYTES = 4 << 20, /* spare means below this size are not worth a new segment */
 };
 
 static struct list *segment_bucket(const struct core *core, uint64_t id)
@@ -152,7 +153,11 @@ void results_unref(struct core *core, struct results *results)
     if (results == NULL || --results->refs > 0)
         return;
     struct part *part = results->part;
-    if (results->segment != NULL && !results->view_lost && !part->deleted && !core->stopping)
+    /* An elastic job retires many means at once when a worker has caught up, and reuses only one. */
+    const bool is_surplus = part_takes_partial_sums(part) && !list_empty(&part->spare) &&
+                            results->bytes >= LARGE_MEAN_BYTES;
+    const bool is_reusable = results->segment != NULL && !results->view_lost && !is_surplus;
+    if (is_reusable && !part->deleted && !core->stopping)
         list_append(&part->spare, &results->link);
     else
         results_free(core, results);

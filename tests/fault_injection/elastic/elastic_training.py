@@ -89,12 +89,13 @@ def is_spliced(signature):
     return bool(np.any(lengths % BLOCK_ELEMENTS) or np.any(lengths < SLICE_ELEMENTS_MIN))
 
 
-def work(plan, address, token, seconds, is_local, io_threads, finished, folder):
+def work(plan, address, token, seconds, is_local, io_threads, is_tight, finished, folder):
     """Trains, and writes the final state to the folder.
 
     Args:
         seconds: The time for a micro-batch.
         is_local: The worker shares memory with the servers, and so passes by its proxies.
+        is_tight: The worker has too little memory, and so keeps one sum.
         finished: Shared by all workers: grows with each update.
     """
     import gradfold
@@ -103,6 +104,7 @@ def work(plan, address, token, seconds, is_local, io_threads, finished, folder):
         os.dup2(log.fileno(), sys.stderr.fileno())
     os.environ["GRADFOLD_MEAN_CACHE_MIB"] = str(plan.cache_mib)
     os.environ["GRADFOLD_IO_THREADS"] = str(io_threads)
+    os.environ["GRADFOLD_HOST_MEMORY"] = "1KiB" if is_tight else ""
     client = gradfold.connect(
         address, token=token, connect_timeout=math.inf, shared_memory=is_local
     )

@@ -81,7 +81,10 @@ class Training:
         address = ",".join(proxy.address for proxy in self._draw.sample(proxies, len(proxies)))
         is_local, io_threads = self._draw.random() < 0.3, self._draw.choice([0, 0, 3])
         arguments = self._plan, address, self._servers[0].job_token, seconds, is_local, io_threads
-        worker = FORKS.fork(elastic_training.work, *arguments, self._finished, self._folder)
+        is_tight = self._draw.random() < 0.4
+        worker = FORKS.fork(
+            elastic_training.work, *arguments, is_tight, self._finished, self._folder
+        )
         self._workers.append(worker)
         self._proxies[worker] = proxies
 

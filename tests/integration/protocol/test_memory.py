@@ -282,7 +282,7 @@ class Refusals(MemoryCase):
         needs, free = self.refused(reply)
         large, small = self.held_by("large"), self.held_by("small")
         self.assertIn(
-            f"{free} of {60 * MIB} are free (--memory); job 'large' holds {large}; "
+            f"{free} of {60 * MIB} are free (GRADFOLDD_MEMORY); job 'large' holds {large}; "
             f"job 'small' holds {small}. Export what you need, then delete jobs without "
             "workers with "
             "'gradfoldctl delete small', or use a server with more",

@@ -473,13 +473,13 @@ class Limits(unittest.TestCase):
 
     def test_a_refused_connection_names_the_limit_that_was_reached(self):
         with Server("--max-connections", "2") as server:
-            self.assertIn("--max-connections", self.refusal_of_one_more(server, 2))
+            self.assertIn("GRADFOLDD_MAX_CONNECTIONS", self.refusal_of_one_more(server, 2))
         few = 1024, 1024
         with Server(preexec=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, few)) as server:
             warning = re.search(r"hard limit of file descriptors.* possible=(\d+)", server.log())
             refusal = self.refusal_of_one_more(server, int(warning[1]))
             self.assertIn("hard limit of file descriptors", refusal)
-            self.assertNotIn("--max-connections", refusal + server.log())
+            self.assertNotIn("GRADFOLDD_MAX_CONNECTIONS", refusal + server.log())
 
     def test_a_start_without_descriptors_says_why(self):
         server = Server(preexec=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (4, 4)))

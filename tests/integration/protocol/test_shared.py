@@ -233,7 +233,7 @@ class Buffers(SharedCase):
         self.add(96 << 20, 1)
         self.add(96 << 20, 2)
         reply = self.add(96 << 20, 3, RESOURCE_EXHAUSTED, conn=self.connect_local())
-        self.assertRegex(reply.message, "--memory")
+        self.assertRegex(reply.message, "GRADFOLDD_MEMORY")
         self.expect(self.local.call("drop_buffer", buffer=2), OK)
         self.add(96 << 20, 2)
         self.expect(self.local.call("drop_buffer", buffer=1), OK)

@@ -5,7 +5,7 @@ endif()
 
 gradfold_test(test_elastic_sim
     SOURCES cables.c chronicle.c hosts.c machines.c main.c promises.c state_hash.c system_calls.c tasks.c
-        trainer.c ../agenda.c
+        tight_memory.c trainer.c ../agenda.c
     LINKS elastic lib wire core_rig PkgConfig::XXHASH m
     ARGUMENTS --seeds $<IF:$<CONFIG:Dev>,6,30>)
 target_include_directories(test_elastic_sim PRIVATE .. ${fold_tests})
@@ -16,15 +16,19 @@ add_test(NAME test_elastic_sim_returns
 # In these histories, all workers are far from all servers.
 add_test(NAME test_elastic_sim_long_paths
     COMMAND test_elastic_sim --from 5 --stride 12 --seeds $<IF:$<CONFIG:Dev>,4,30>)
+# In these histories, the workers mostly have a single sum.
+add_test(NAME test_elastic_sim_tight_memory
+    COMMAND test_elastic_sim --from 1000000 --seeds $<IF:$<CONFIG:Dev>,4,24>)
 # With ASan on a busy machine, these tests can take more than five minutes.
 set_tests_properties(test_elastic_sim test_elastic_sim_returns test_elastic_sim_long_paths
-    PROPERTIES TIMEOUT 900)
+    test_elastic_sim_tight_memory PROPERTIES TIMEOUT 900)
 if(CMAKE_C_FLAGS MATCHES "--coverage")
     target_compile_definitions(test_elastic_sim PRIVATE WITH_COVERAGE)
 endif()
 
-# system_calls.c replaces these.
-foreach(symbol __poll_chk clock_gettime eventfd gethostname getpid getrandom getsockopt poll
+# system_calls.c and tight_memory.c replace these.
+foreach(symbol __poll_chk clock_gettime eventfd gethostname getpid getrandom getsockopt
+    memory_estimate_init memory_estimate_update poll
     pthread_cond_broadcast pthread_cond_signal pthread_cond_timedwait pthread_cond_wait
     pthread_create pthread_join read secure_begin transport_tcp write)
     target_link_options(test_elastic_sim PRIVATE LINKER:--wrap=${symbol})

@@ -21,6 +21,7 @@
 
 #include "core/elastic/elastic_job.h"
 #include "core/state.h"
+#include "tight_memory.h"
 #include "world.h"
 
 struct world world;
@@ -991,6 +992,7 @@ static void world_plan(void)
 void chronicle_play(uint64_t seed, bool tells)
 {
     world = (struct world){.seed = seed, .tells = tells, .random = random_seeded(seed)};
+    tight_memory_choose(seed);
     storm.began = virtual_now();
     storm.slowest_server_rate = UINT64_MAX;
     list_init(&world.cables);

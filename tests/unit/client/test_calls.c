@@ -241,7 +241,7 @@ static void a_push_beyond_the_servers_limit_is_not_sent(void **state)
     fixture_reconnect(f, &faults);
     gf_push_args push = push_of(f, 101, 1);
     assert_int_equal(gf_push(f->client, &push, NULL, &f->error), GF_TOO_LARGE);
-    assert_non_null(strstr(f->error.message, "--max-body-bytes"));
+    assert_non_null(strstr(f->error.message, "GRADFOLDD_MAX_BODY_BYTES"));
     push = push_of(f, 100, 1);
     assert_ok(f, gf_push(f->client, &push, NULL, &f->error));
     assert_int_equal(fake_counters(f->server).requests, 1);

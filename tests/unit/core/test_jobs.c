@@ -83,7 +83,7 @@ static void each_rule_of_a_spec_is_checked(void **state)
     expect_refusal(f, CODE_INVALID_ARGUMENT, "overflows");
     f->nodes[B].shape = huge;
     f->nodes[B].ndim = 1;
-    expect_refusal(f, CODE_RESOURCE_EXHAUSTED, "--memory");
+    expect_refusal(f, CODE_RESOURCE_EXHAUSTED, "GRADFOLDD_MEMORY");
     f->nodes[B].ndim = 0;
     f->nodes[B].expected = 1;
     f->spec.rules.quorum = 1;

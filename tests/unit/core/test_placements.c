@@ -121,18 +121,18 @@ static void a_larger_model_keeps_fewer_means_and_is_admitted(void **state)
     (void)state;
     assert_int_equal(admit(DTYPE_F32, 10 * MILLION), 16);
     assert_int_equal(admit(DTYPE_F32, 300 * MILLION), 5);
-    assert_int_equal(admit(DTYPE_F32, 610 * MILLION), 2);
+    assert_int_equal(admit(DTYPE_F32, 810 * MILLION), 2); /* 24.9 bytes for a parameter */
     /* These sizes just get a further mean, so they leave the least room. */
-    assert_int_equal(admit(DTYPE_BF16, 628 * MILLION), 5);
-    assert_int_equal(admit(DTYPE_BF16, 718 * MILLION), 3);
-    assert_int_equal(admit(DTYPE_BF16, 800 * MILLION), 2);
+    assert_int_equal(admit(DTYPE_BF16, 838 * MILLION), 5);
+    assert_int_equal(admit(DTYPE_BF16, 1006 * MILLION), 3);
+    assert_int_equal(admit(DTYPE_BF16, 1118 * MILLION), 2);
 }
 
 static void a_model_is_refused_if_its_fewest_means_do_not_fit(void **state)
 {
     static struct large_job job;
     (void)state;
-    begin_job(&job, DTYPE_F32, 630 * MILLION);
+    begin_job(&job, DTYPE_F32, 920 * MILLION);
     assert_code(create_means(&job), CODE_RESOURCE_EXHAUSTED);
     rig_free(&job.rig);
 }

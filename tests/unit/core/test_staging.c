@@ -161,7 +161,7 @@ static void a_push_that_is_larger_than_the_room_is_refused(void **state)
     o.body_bytes *= 3;
     rig_offer(&f->rig, 0, &o);
     assert_code(rig_last(&f->rig), CODE_RESOURCE_EXHAUSTED);
-    assert_non_null(strstr(rig_last(&f->rig)->error.message, "--memory"));
+    assert_non_null(strstr(rig_last(&f->rig)->error.message, "GRADFOLDD_MEMORY"));
 }
 
 #define TEST(f) cmocka_unit_test_setup_teardown(f, setup_small, teardown)

@@ -8,7 +8,6 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/stat.h>
 
 #include "core/limits.h"
 #include "fixture.h"
@@ -120,61 +119,6 @@ static void odd_machines_get_usable_defaults(void **state)
     assert_int_equal(f.options.io_threads, 4);
     machine_detect(&f.machine);
     assert_true(f.machine.memory_bytes >= UINT64_C(16) << 20 && f.machine.cpus >= 1);
-}
-
-static void write_file(const char *folder, const char *name, const char *text)
-{
-    char path[256];
-    snprintf(path, sizeof path, "%s/%s", folder, name);
-    FILE *file = fopen(path, "w");
-    assert_non_null(file);
-    fputs(text, file);
-    fclose(file);
-}
-
-/* A service gets MemoryMax= in its own control group, and a slice around it can have less. */
-static void the_smallest_control_group_limits_the_memory(void **state)
-{
-    (void)state;
-    char root[] = "/tmp/gradfold-groups-XXXXXX";
-    char path[256];
-    assert_non_null(mkdtemp(root));
-    snprintf(path, sizeof path, "%s/a.slice", root);
-    assert_int_equal(mkdir(path, 0700), 0);
-    snprintf(path, sizeof path, "%s/a.slice/b", root);
-    assert_int_equal(mkdir(path, 0700), 0);
-    snprintf(path, sizeof path, "%s/groups", root);
-    write_file(root, "memory.max", "max\n");
-    assert_true(control_group_memory(path, root) == UINT64_MAX);
-    write_file(root, "groups", "4:memory:/c\n0::/a.slice/b\n");
-    assert_true(control_group_memory(path, root) == UINT64_MAX);
-    write_file(root, "a.slice/memory.max", "5000\n");
-    write_file(root, "a.slice/b/memory.max", "7000\n");
-    assert_int_equal(control_group_memory(path, root), 5000);
-    write_file(root, "a.slice/b/memory.max", "3000\n");
-    assert_int_equal(control_group_memory(path, root), 3000);
-    write_file(root, "groups", "0::/\n");
-    write_file(root, "memory.max", "9000\n");
-    assert_int_equal(control_group_memory(path, root), 9000);
-    snprintf(path, sizeof path, "%s/memory", root); /* version 1 */
-    assert_int_equal(mkdir(path, 0700), 0);
-    write_file(root, "memory/memory.limit_in_bytes", "2000\n");
-    write_file(root, "groups", "9:name=systemd:/\n4:memory:/docker/12\n0::/\n");
-    snprintf(path, sizeof path, "%s/groups", root);
-    assert_int_equal(control_group_memory(path, root), 2000);
-    static const char *const made[] = {"memory/memory.limit_in_bytes",
-                                       "memory",
-                                       "a.slice/b/memory.max",
-                                       "a.slice/b",
-                                       "a.slice/memory.max",
-                                       "a.slice",
-                                       "memory.max",
-                                       "groups",
-                                       "."};
-    for (size_t i = 0; i < sizeof made / sizeof *made; i++) {
-        snprintf(path, sizeof path, "%s/%s", root, made[i]);
-        remove(made[i][0] == '.' ? root : path);
-    }
 }
 
 static void every_option_can_be_given(void **state)
@@ -336,7 +280,6 @@ int main(void)
         cmocka_unit_test(defaults_and_bounds_are_those_of_limits_h),
         cmocka_unit_test(clients_cannot_use_all_memory),
         cmocka_unit_test(odd_machines_get_usable_defaults),
-        cmocka_unit_test(the_smallest_control_group_limits_the_memory),
         cmocka_unit_test(every_option_can_be_given),
         cmocka_unit_test(every_variable_stands_in_for_its_option),
         cmocka_unit_test(the_command_line_wins),

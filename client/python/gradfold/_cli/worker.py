@@ -32,7 +32,7 @@ import _gradfold_startup
 from _gradfold_startup import worker_command
 from _gradfold_startup.worker_command import Report
 from gradfold import errors
-from gradfold._cli import job_directory, job_secret, join_command, leftovers, own_address
+from gradfold._cli import job_directory, job_secret, join_command, leftovers, oom, own_address
 from gradfold._cli.arguments import Parser, add_job_option
 from gradfold._cli.errors import CommandError, ExitStatus
 from gradfold._cli.job_directory import JobDirectory
@@ -71,7 +71,7 @@ class Worker:
             return True
         return not self.has_reported(Report.PYTHON) and presence.has_result() is not None
 
-    def failure(self, job: str, presence: Presence) -> str | None:
+    def failure(self, job: str, presence: Presence, is_oom_recent: bool) -> str | None:
         """Returns what has gone wrong in a worker that has ended, or None."""
         status = self.process.returncode
         if self.has_reported(Report.REPEATED):
@@ -81,6 +81,9 @@ class Worker:
                 "has ended, because the script chooses its own GPU, which another worker uses. To "
                 "use all GPUs, remove CUDA_VISIBLE_DEVICES or HIP_VISIBLE_DEVICES from the script"
             )
+        # A shell script passes the death of its child on as 128 + the signal's number.
+        if is_oom_recent and status in (-signal.SIGKILL, 128 + signal.SIGKILL):
+            return f"was killed by the kernel, because the host is out of memory. {oom.ADVICE}"
         if status < 0:
             return (
                 f"was killed by signal {-status} ({signal.strsignal(-status)}). To join the job "
@@ -315,6 +318,7 @@ def _started(job: str, command: list[str], presence: Presence) -> Iterator[list[
             "PYTHONPATH": os.pathsep.join(filter(None, [site, os.environ.get("PYTHONPATH")])),
             env.JOB: job,
             worker_command.DIRECTORY: reports,
+            worker_command.COUNT: str(len(places)),
         }
         try:
             for number, (name, gpu) in enumerate(places.items()):
@@ -366,6 +370,7 @@ def _run_workers(
         check: Is called regularly, with the workers that still run. May raise CommandError.
     """
     has_result = False
+    oom_kills = oom.OomKills()
     with _started(job, command, presence) as workers:
         running = list(workers)
         warning_time = time.monotonic() + _JOINING_SECONDS
@@ -378,11 +383,17 @@ def _run_workers(
             except CommandError:
                 if has_result:
                     break
+                if oom_kills.is_recent():  # the victim may be the server
+                    logger.error(
+                        "the kernel has killed a process, because the host is out of memory"
+                    )
                 raise
             time.sleep(_POLL_SECONDS)
-            for worker in [worker for worker in running if worker.process.poll() is not None]:
+            ended = [worker for worker in running if worker.process.poll() is not None]
+            is_oom_recent = oom_kills.is_recent()
+            for worker in ended:
                 running.remove(worker)
-                if failure := worker.failure(job, presence):
+                if failure := worker.failure(job, presence, is_oom_recent):
                     logger.error("%s %s", worker.name, failure)
                 else:
                     has_result = True

@@ -21,7 +21,7 @@ from gradfold._client.dtypes import DTYPES, NAME_OF_NUMPY, NUMPY
 from gradfold._client.ffi import CODES, NAMES, CData, Struct, ffi, lib, to_str
 from gradfold._client.leaves import LeafType
 from gradfold._client.trees import Path, Tree, path_text
-from gradfold._elastic import folder, outer_step_limits, state_trees, torch_gradients
+from gradfold._elastic import folder, outer_step_limits, state_trees, torch_gradients, torch_state
 from gradfold._elastic.device_arrays import DeviceArray
 from gradfold._elastic.log import log_line
 from gradfold._elastic.mean_memory import MeanMemory
@@ -410,6 +410,7 @@ class ElasticLoop:
             rounding=_ROUNDINGS[rounding],
             may_round=ffi.new("bool[]", _may_round(self._gradients, unrounded)),
             has_metrics=metrics,
+            later_state_bytes=sum(map(torch_state.bytes_of_missing_moments, state.values())),
             no_repeated_steps=not repeat_steps,
             non_finite=_NON_FINITE[non_finite],
             no_determinism_check=not check_determinism,

@@ -97,6 +97,18 @@ def weights_beside_moments(owner: Any) -> list[Any]:
     return [weight for group in optimizer.param_groups for weight in group["params"]]
 
 
+def bytes_of_missing_moments(tree: Any) -> int:
+    """Returns what PyTorch's Adam or AdamW will allocate in its first step; 0 for other trees."""
+    if not is_instance(tree, "torch.optim", "Optimizer"):
+        return 0
+    optimizer = getattr(tree, "optimizer", tree)  # Accelerate wraps it
+    torch = sys.modules["torch"]
+    if not isinstance(optimizer, (torch.optim.Adam, torch.optim.AdamW)) or optimizer.state:
+        return 0
+    weights = [weight for group in optimizer.param_groups for weight in group["params"]]
+    return sum(2 * weight.numel() * weight.itemsize for weight in weights if weight.requires_grad)
+
+
 def load_optimizer(optimizer: Any, saved: dict[str, Any]) -> None:
     """Keeps the dtypes of the state, which PyTorch would round to the dtypes of the weights."""
     torch = sys.modules["torch"]
