@@ -57,6 +57,7 @@ nav:
       - testing.md
   - Operate:
       - deploy.md
+      - memory.md
       - fault-tolerance.md
       - monitoring.md
       - security.md

@@ -335,7 +335,7 @@ static void end_components(struct local_sum *sum, uint32_t chunk, struct compone
     pairs_take_shared_block(&sum->pairs[chunk], &sum->shared[chunk]); /* if it has no pair sum */
     pairs_move(&memory->pairs, &sum->pairs[chunk]);
     const uint8_t *others = move_others_to_block(memory);
-    sum->is_lent = memory->pairs.blocks != NULL && !sum->is_single;
+    sum->is_lent = memory->pairs.blocks != NULL && sum->may_lend;
     if (sum->is_lent)
         memory->pairs.blocks->lent |= memory->pairs.block_bit;
     for (size_t i = 0; i < sum->n_components; i++) {

@@ -62,9 +62,9 @@ struct local_sum {
         uint32_t low_words; /* the size of that component if it is packed; else 0 */
         bool has_rest;      /* the accumulator has a further component */
     } * slices;
-    void *scratch; /* for packed_encode() or the rounding of the largest slice */
-    /* The worker has memory for one sum only. It lends no block, so the server copies each push. */
-    bool is_single;
+    void *scratch;       /* for packed_encode() or the rounding of the largest slice */
+    bool is_single;      /* the worker has memory for one sum only */
+    bool may_lend;       /* the next push may lend its block; else the server copies it */
     bool has_non_finite; /* a NaN or an infinity was added since local_sum_clear() */
     bool
         is_out_of_range; /* since then, local_sum_read() has met a sum that its integers cannot hold */

@@ -6,8 +6,9 @@
  * 3. When the worker has the step's mean, the server has folded all that it has accepted. So the
  *    blocks are free again.
  *
- * A worker with a single sum has one block for each chunk, and does not lend it. The server copies the
- * push before it answers, and the worker waits for that answer before it adds again.
+ * A worker with a single sum has one block for each chunk, and lends it only if the assignment is the
+ * whole step. Otherwise the server copies the push before it answers, and the worker waits for that
+ * answer before it adds again.
  *
  * What can go wrong:
  *   1  the connection shares no memory, or the server refuses   the sums travel through the socket

@@ -701,6 +701,8 @@ static bool push_assignment(struct loop_job *job, struct step *step, const void 
 {
     struct local_sum *sum = &step->sum;
     const bool is_copy = step_copies_microbatch(step);
+    /* A single sum must be free for a further assignment, unless this one is the whole step. */
+    sum->may_lend = !sum->is_single || step->assignment.microbatches == step->microbatches;
     stopwatch_switch(&step->stopwatch, TIME_SENDING);
     struct upload *upload =
         uploads_begin_assignment(job, &step->uploads, step->number, step->assignment);

@@ -145,7 +145,11 @@ void pool_trim_heap(struct pool *pool)
 
 void pool_age(struct pool *pool)
 {
+    const uint64_t kept_before = pool->kept;
     free_kept(pool, pool->idle, 0);
+    /* The load has fallen, so malloc() probably keeps the accumulators of that time, too. */
+    if (pool->kept < kept_before)
+        malloc_trim(0);
     memcpy(pool->idle, pool->recent, sizeof pool->idle);
     memset(pool->recent, 0, sizeof pool->recent);
 }

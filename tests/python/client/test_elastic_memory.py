@@ -150,11 +150,10 @@ def test_values_of_very_different_sizes_get_their_exact_sum_or_an_error(
     """The sum has more components than the server can stage, so it needs wide accumulators."""
     values = np.array([2.0**100, 2.0**20, 1.0, 2.0**-60, -(2.0**100), -(2.0**20)], np.float32)
     parameters = 4 << 20
-    monkeypatch.setenv("GRADFOLD_HOST_MEMORY", "1KiB")  # the server then copies each push
     monkeypatch.setenv("GRADFOLD_MEAN_CACHE_MIB", "0")
     monkeypatch.setenv("GRADFOLD_PUSH_ALONE", "1")
     with (
-        checked_server(memory=bytes_per_parameter * parameters, unix=None) as server,
+        checked_server(memory=bytes_per_parameter * parameters) as server,
         gradfold.connect(server.address) as client,
     ):
         like = np.zeros(parameters, np.float32)
