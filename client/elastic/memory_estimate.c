@@ -111,6 +111,7 @@ static void review_need(gf_loop *loop)
 {
     struct memory_estimate *estimate = &loop->memory;
     estimate->workers = neighbors_count(&estimate->neighbors);
+    loop->work.is_alone_on_machine = estimate->workers == 1;
     loop->work.is_memory_tight =
         2 * exact_sum_bytes(loop) * estimate->workers > estimate->limit_bytes / TIGHT_DIVISOR;
     const struct memory_need need = estimate_need(loop, loop->args.microbatches);

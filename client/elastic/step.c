@@ -258,6 +258,7 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
     SET(&claim, wants_one_assignment,
         may_keep_mean(step) || step->sum.is_single ||
             shared_sums_are_scarce(&step->shared, &step->sum));
+    SET(&claim, wants_whole_step, step->sum.is_single && step->is_alone_on_machine);
     job->servers->away_ms =
         whole_ms(MAX(usual_microbatch_us(step), recent_times_usual(&step->pause_times)));
     SET(&claim, presence_ms, servers_presence_ms(job->servers));

@@ -45,6 +45,7 @@ struct step {
     uint32_t checkpoint_every;
     uint64_t cache_bytes;        /* see the message Claim */
     bool is_memory_tight;        /* the worker keeps one exact sum: see elastic/memory_estimate.h */
+    bool is_alone_on_machine;    /* no other worker of the job shares its memory limit */
     uint64_t spare_memory_bytes; /* see the message Claim; UINT64_MAX: unknown */
     bool pushes_alone;      /* the worker never keeps a mean, so that others can replay each step */
     char name[64];          /* of this worker, for people */

@@ -306,6 +306,7 @@ struct claim_offer {
     uint32_t write_ms;
     bool is_leaving;
     bool wants_one_assignment;
+    bool wants_whole_step;
     uint32_t long_path_ms;
     uint64_t mean_bytes;
     uint64_t cache_bytes;

@@ -341,6 +341,7 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
         .write_ms = from->write_ms,
         .is_leaving = from->is_leaving,
         .wants_one_assignment = from->wants_one_assignment,
+        .wants_whole_step = from->wants_whole_step,
         .long_path_ms = from->long_path_ms,
         .mean_bytes = from->mean_bytes,
         .cache_bytes = from->cache_bytes,

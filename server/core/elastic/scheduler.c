@@ -240,6 +240,8 @@ static uint32_t assignment_size(const struct scheduler *d, const struct worker_s
     uint64_t n_workers = 1;
     for (size_t w = 0; w < d->n_workers; w++)
         n_workers += is_expected(d, d->workers[w], asker);
+    if (asker->wants_whole_step && n_workers == 1) /* the server then needs no accumulators */
+        return count;
     if (asker->microbatch_us == 0) /* a worker of unknown speed could hold up the step for long */
         return 1;
     if (d->saves_traffic) /* on a slow link, a second push costs more than a wrong estimate */

@@ -37,6 +37,7 @@ struct worker_status {
     uint32_t push_ms;          /* usual time for sending the sum of an assignment; 0: unknown */
     uint64_t mean_bytes;       /* about the size of a gradient */
     bool wants_one_assignment; /* see the message Claim */
+    bool wants_whole_step;     /* see the message Claim */
     uint32_t long_path_ms;     /* see the message Claim */
     uint32_t pause_ms;         /* usual time from ORDER_DONE to the next step's work */
     uint64_t heard_ms;         /* when the worker last sent a claim or got an order */

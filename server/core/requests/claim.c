@@ -416,6 +416,7 @@ static bool update_status(struct core *core, struct worker *worker, const struct
         .push_ms = within_a_day_ms(claim->push_ms),
         .mean_bytes = claim->mean_bytes,
         .wants_one_assignment = claim->wants_one_assignment,
+        .wants_whole_step = claim->wants_whole_step,
         .long_path_ms = within_a_day_ms(claim->long_path_ms),
         .pause_ms = claim->is_computing ? 0 : worker->busy_ms,
         .heard_ms = now_ms,

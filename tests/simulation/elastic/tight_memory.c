@@ -25,6 +25,7 @@ bool __wrap_memory_estimate_update(gf_loop *loop);
 bool __wrap_memory_estimate_update(gf_loop *loop)
 {
     const bool has_enough = loop->job.position.step / 5 % 4 == 3;
+    loop->work.is_alone_on_machine = true;
     loop->work.is_memory_tight = is_mostly_tight && !has_enough;
     return true;
 }
