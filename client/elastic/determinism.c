@@ -255,6 +255,7 @@ bool determinism_begin_microbatch(gf_loop *loop)
 
 void determinism_drop_microbatch(struct determinism_check *check)
 {
+    packed_state_free(&check->first_gradient);
     if (check->microbatch != CHECK_OVER)
         check->microbatch = CHECK_DUE;
 }

@@ -302,10 +302,12 @@ static bool has_foreign_secret(const gf_loop *loop, const struct folder_file *fi
 static void note_foreign_file(gf_loop *loop, const struct folder_file *file)
 {
     if (loop->folder->foreign.run != file->run)
-        loop_log(&loop->job, false,
-                 "the checkpoint in '%s' was not saved under the secret of this join command, so "
-                 "this worker waits until the first machine has loaded it",
-                 loop->folder->files.path);
+        loop_log(
+            &loop->job, false,
+            "the checkpoint in '%s' was not saved under the secret of this join command, so "
+            "this worker waits until the first machine has loaded it. If that machine is lost, "
+            "run its command here, without --server",
+            loop->folder->files.path);
     loop->folder->foreign = *file;
 }
 

@@ -56,10 +56,12 @@ static bool has_local_server(const struct loop_job *job)
 static struct memory_need estimate_need(const gf_loop *loop, uint32_t microbatches)
 {
     const struct memory_estimate *estimate = &loop->memory;
+    const uint32_t job_workers = MAX(estimate->workers, loop->work.n_workers);
     const uint64_t gradient = layout_gradient_bytes(&loop->work.layout),
                    sum = exact_sum_bytes(loop);
     /* A worker that computes one micro-batch in a step only copies it. */
-    const uint64_t one_sum = microbatches <= estimate->workers ? gradient : sum;
+    const bool copies = microbatches <= job_workers && loop->work.layout.rounding == ROUNDING_OFF;
+    const uint64_t one_sum = copies ? gradient : sum;
     const uint64_t sums = loop->work.is_memory_tight ? one_sum : 2 * one_sum;
     struct memory_need need = {.program_bytes = estimate->program_bytes,
                                .gradfold_bytes = MAX(sums + gradient, estimate->state_bytes)};
@@ -87,24 +89,27 @@ static void warn_of_shortage(gf_loop *loop, const struct memory_need *need)
     const struct memory_estimate *estimate = &loop->memory;
     const unsigned workers = estimate->workers;
     const struct memory_need with_fewer = estimate_need(loop, workers);
-    char server[48] = "", microbatches[160] = "";
+    char server[48] = "", microbatches[200] = "";
     if (need->server_bytes > 0)
         snprintf(server, sizeof server, ", and %.2f GiB for the server", gib(need->server_bytes));
     if (with_fewer.total_bytes < need->total_bytes)
-        snprintf(microbatches, sizeof microbatches,
-                 "use one micro-batch for each worker (for a Trainer, --microbatches %u), which "
-                 "saves %.2f GiB; ",
-                 workers, gib(need->total_bytes - with_fewer.total_bytes));
-    loop_log(
-        &loop->job, true,
-        "job '%.128s' needs about %.2f GiB of host memory, but %s %.2f GiB, so the kernel may "
-        "kill a process. The estimate is %u x (%.2f GiB for the program + %.2f GiB for "
-        "gradfold)%s. To need less: %s%s%strain fewer parameters, as with LoRA. See "
-        "docs/memory.md",
-        loop->job.name, gib(need->total_bytes), name_of_limit(estimate), gib(estimate->limit_bytes),
-        workers, gib(need->program_bytes), gib(need->gradfold_bytes), server, microbatches,
-        workers > 1 ? "start fewer workers on this machine (CUDA_VISIBLE_DEVICES); " : "",
-        need->server_bytes > 0 ? "use a server on a different machine (GRADFOLD_SERVER); " : "");
+        snprintf(
+            microbatches, sizeof microbatches,
+            "begin a new job with only as many micro-batches as it has workers on all machines "
+            "(for a Trainer, --microbatches), which saves %.2f GiB; ",
+            gib(need->total_bytes - with_fewer.total_bytes));
+    loop_log(&loop->job, true,
+             "job '%.128s' needs about %.2f GiB of host memory, but %s %.2f GiB, so the kernel may "
+             "kill a process. The estimate is %u x (%.2f GiB for the program + %.2f GiB for "
+             "gradfold)%s. To need less: %s%s%strain fewer parameters, as with LoRA. See "
+             "docs/memory.md",
+             loop->job.name, gib(need->total_bytes), name_of_limit(estimate),
+             gib(estimate->limit_bytes), workers, gib(need->program_bytes),
+             gib(need->gradfold_bytes), server, microbatches,
+             workers > 1 ? "start fewer workers on this machine (CUDA_VISIBLE_DEVICES); " : "",
+             need->server_bytes > 0
+                 ? "use a server on a different machine (GRADFOLD_SERVER, without --listen); "
+                 : "");
 }
 
 static void review_need(gf_loop *loop)
@@ -169,7 +174,8 @@ void memory_estimate_free(struct memory_estimate *estimate)
         neighbors_leave(&estimate->neighbors);
 }
 
-/* An optimizer that later_state_bytes does not describe has made its arrays in the first update. */
+/* An optimizer that later_state_bytes does not describe gets its arrays from a checkpoint, or makes
+ * them in the first update. */
 static bool measure_state_again(gf_loop *loop)
 {
     struct memory_estimate *estimate = &loop->memory;
@@ -178,7 +184,8 @@ static bool measure_state_again(gf_loop *loop)
         return false;
     if (!state.is_on_device && state.bytes > estimate->state_bytes)
         estimate->program_bytes += state.bytes - estimate->state_bytes;
-    estimate->state_bytes = state.bytes;
+    const bool may_grow = loop->updates == 0;
+    estimate->state_bytes = may_grow ? MAX(estimate->state_bytes, state.bytes) : state.bytes;
     return true;
 }
 
@@ -189,7 +196,7 @@ bool memory_estimate_update(gf_loop *loop)
     if (!estimate->is_active || (loop->updates > 1 && now_ms < estimate->updated_ms + UPDATE_MS))
         return true;
     estimate->updated_ms = now_ms;
-    if (loop->updates == 1) {
+    if (loop->updates <= 1) {
         if (!measure_state_again(loop))
             return false;
     }

@@ -107,7 +107,33 @@ def test_a_job_that_will_not_fit_is_told_before_its_first_step(monkeypatch, capl
         open_loop(client, "too-large", microbatches=2000)[0].close()
     need = re.search(r"needs about (\S+) GiB .* GRADFOLD_HOST_MEMORY allows 10.00 GiB", caplog.text)
     assert float(need[1]) > 1000 * 12 * PARAMETERS / 2**30
-    assert "--microbatches 1000" in caplog.text and "for the server" in caplog.text
+    assert "--microbatches" in caplog.text and "for the server" in caplog.text
+
+
+def test_the_estimate_includes_the_arrays_that_a_checkpoint_has_added(monkeypatch, caplog):
+    """Most optimizers have no arrays before their first update, or before they load some."""
+
+    def run(client, steps):
+        state = {"weights": np.zeros(PARAMETERS, np.float32)}
+        holder = Holder(state)
+        with gradfold.ElasticLoop(client, "job", {"all": holder}, state["weights"], 1) as loop:
+            for _ in loop.steps(steps):
+                for index in loop.microbatches():
+                    loop.push(index, NOISE[:PARAMETERS])
+                state.setdefault("moments", np.zeros(8 * PARAMETERS, np.float32))
+                state["weights"] += loop.mean()
+
+    class Holder:
+        def __init__(self, state):
+            self.state_dict = lambda: state
+            self.load_state_dict = state.update
+
+    with checked_server() as server, gradfold.connect(server.address) as client:
+        run(client, 2)
+        monkeypatch.setenv("GRADFOLD_HOST_MEMORY", "1MiB")
+        run(client, 4)
+    copy = re.search(r"skips the repeated update, because its copy of (\S+) GiB", caplog.text)
+    assert float(copy[1]) > 36 * PARAMETERS / 2**30
 
 
 def test_a_wrong_limit_is_refused(monkeypatch):

@@ -81,7 +81,7 @@ def inspect_server(folder, _):
 def test_a_server_needs_its_token_ignores_signals_and_ends_with_its_ranks(
     tmp_path, machines, ports
 ):
-    foreign = {"GRADFOLD_INSECURE": "1", "GRADFOLDD_INSECURE": "1", "GRADFOLDD_MEMORY": "wrong"}
+    foreign = {"GRADFOLD_INSECURE": "1", "GRADFOLDD_INSECURE": "1", "GRADFOLDD_ADMIN": "wrong"}
     assert (
         ranks.run(functools.partial(inspect_server, tmp_path), machines, None, **foreign)
         == [ports] * 3

@@ -30,6 +30,8 @@ _CONNECT_SECONDS = (1.0, 10.0)  # all addresses get the short timeout first
 _PING_SECONDS = 1.0
 _PORT_SECONDS = 15.0  # after a restart, the previous server may hold a fixed port for 10 seconds
 _EXIT_SECONDS = 30.0
+# A refusal tells the user to raise one of these.
+_LIMITS = ("GRADFOLDD_MEMORY", "GRADFOLDD_MAX_BODY_BYTES", "GRADFOLDD_MAX_CONNECTIONS")
 
 _reapers: list[threading.Thread] = []  # each waits for the end of a server that other machines use
 
@@ -75,7 +77,7 @@ class PrivateServers:
             env={
                 name: value
                 for name, value in os.environ.items()
-                if not name.startswith(("GRADFOLDD_", "NOTIFY_SOCKET"))
+                if name in _LIMITS or not name.startswith(("GRADFOLDD_", "NOTIFY_SOCKET"))
             },
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
