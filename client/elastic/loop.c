@@ -419,7 +419,7 @@ static void note_end_of_microbatch(gf_loop *loop)
     if (work->until_push_us == 0)
         return;
     const uint64_t after_push_us = clock_now_us() - loop->computing_from_us;
-    recent_times_add(&work->microbatch_times, work->until_push_us + after_push_us);
+    step_note_microbatch_time(work, work->until_push_us + after_push_us);
     recent_times_add(&work->program_times, loop->before_push_us + after_push_us);
     work->until_push_us = 0;
 }
@@ -473,6 +473,26 @@ bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index)
     if (has_index)
         *index = loop->index;
     return end_call(loop, has_index);
+}
+
+gf_forecast gf_loop_forecast(const gf_loop *loop)
+{
+    const struct step *work = &loop->work;
+    const uint32_t assignment_end = work->assignment.first + work->assignment.microbatches;
+    return (gf_forecast){.assignment_end = MAX(assignment_end, loop->index + 1),
+                         .part_begin = work->part.first,
+                         .part_end = work->part.first + work->part.microbatches};
+}
+
+/* If the wait counted, a worker would look slow after one micro-batch that it has not expected. That
+ * would move the parts of all workers, and cause their next waits. */
+void gf_loop_report_load(gf_loop *loop, uint64_t waited_us, uint64_t load_us, uint32_t loaders)
+{
+    if (loop->phase != PHASE_COMPUTING || loaders == 0)
+        return;
+    loop->computing_from_us += MIN(waited_us, clock_now_us() - loop->computing_from_us);
+    loop->work.loaders = loaders;
+    recent_times_add(&loop->work.load_times, load_us);
 }
 
 /* The addition finds a NaN without a pass of its own. That is too late for the last micro-batch of

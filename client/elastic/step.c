@@ -156,12 +156,21 @@ static size_t list_assignments(const struct step *step, struct assignment held[s
 }
 
 /* A claim leaves with a push, before the micro-batch has ended. If that is the worker's first one,
- * the time up to the push must do. */
+ * the time up to the push must do. A worker that prefetches is no faster than its loaders. */
 static uint64_t usual_microbatch_us(const struct step *step)
 {
-    if (step->microbatch_times.count == 0)
-        return step->until_push_us;
-    return recent_times_usual(&step->microbatch_times);
+    const uint64_t computing_us = step->microbatch_times.count == 0
+                                      ? step->until_push_us
+                                      : recent_times_usual(&step->microbatch_times);
+    if (step->loaders == 0)
+        return computing_us;
+    return MAX(computing_us, recent_times_usual(&step->load_times) / step->loaders);
+}
+
+void step_note_microbatch_time(struct step *step, uint64_t us)
+{
+    recent_times_add(&step->microbatch_times, us);
+    pace_add(&step->pace, usual_microbatch_us(step));
 }
 
 /* For how long the server may hold a claim until it has an order. After an empty answer, the server
@@ -179,6 +188,10 @@ static void report_times(const struct step *step, want_kind want, Gradfold__V1__
 {
     const uint64_t microbatch_us = usual_microbatch_us(step);
     SET(claim, microbatch_us, microbatch_us);
+    if (step->loaders > 0)
+        SET(claim, load_us, recent_times_usual(&step->load_times));
+    if (step->loaders > 0 || step->has_got_part)
+        SET(claim, pace_us, step->pace.us);
     SET(claim, program_us, recent_times_usual(&step->program_times));
     SET(claim, adding_us, recent_times_usual(&step->adding_times));
     SET(claim, local_steps, step->local_steps);
@@ -259,8 +272,8 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
         may_keep_mean(step) || step->sum.is_single ||
             shared_sums_are_scarce(&step->shared, &step->sum));
     SET(&claim, wants_whole_step, step->sum.is_single && step->is_alone_on_machine);
-    job->servers->away_ms =
-        whole_ms(MAX(usual_microbatch_us(step), recent_times_usual(&step->pause_times)));
+    const uint64_t longest_us = usual_microbatch_us(step) + recent_times_usual(&step->load_times);
+    job->servers->away_ms = whole_ms(MAX(longest_us, recent_times_usual(&step->pause_times)));
     SET(&claim, presence_ms, servers_presence_ms(job->servers));
     if (digest.is_known) {
         SET(&claim, state_hash, digest.hash);
@@ -385,6 +398,11 @@ static gf_op *claim_wait(struct loop_job *job, struct step *step)
         job->placement->first_mean = result->first_mean;
     step->is_reporter = result->is_reporter;
     step->successor = result->successor;
+    step->part = (struct assignment){0};
+    if (result->part != NULL) {
+        step->part = (struct assignment){result->part->first, result->part->microbatches};
+        step->has_got_part = true;
+    }
     job->saved_step = MAX(job->saved_step, step->newest.position.step);
     return op;
 }
@@ -480,6 +498,8 @@ static void forget_old_times(struct step *step)
     if (step->idle_steps++ < step->idle_steps_max)
         return;
     step->microbatch_times = step->uploads.assignment_times = (struct recent_times){0};
+    step->load_times = (struct recent_times){0};
+    step->pace = (struct pace){0};
     step->idle_steps = 0;
     step->idle_steps_max *= 2;
 }

@@ -86,6 +86,11 @@ struct step {
     uint32_t successor;            /* of the last answer, if that was ORDER_MOVE */
     uint64_t outrun_ms; /* the time of the job's steps if the worker cannot catch up; else 0 */
     struct recent_times microbatch_times;
+    struct pace pace;
+    struct recent_times load_times; /* see gf_loop_report_load() */
+    uint32_t loaders;               /* micro-batches that load at once; 0: nothing is prefetched */
+    struct assignment part;         /* at the last answer; see the message ClaimResult */
+    bool has_got_part;              /* in any answer, so workers of the job prefetch */
     /* The time of the current micro-batch up to its push; 0: it is not pushed, or was skipped. */
     uint64_t until_push_us;
     /* For advice: see the message Claim. */
@@ -109,6 +114,9 @@ void step_free(struct step *step);
  * want: WANT_STATE, WANT_STEP, WANT_RESUME or WANT_RESULT */
 bool step_ask(struct loop_job *job, struct step *step, Gradfold__V1__Want want,
               struct state_digest digest, Gradfold__V1__Order *order);
+
+/* Notes how long the program has computed a micro-batch. */
+void step_note_microbatch_time(struct step *step, uint64_t us);
 
 /* Claims work until the worker has a micro-batch or the mean. Sets *index or the outcome. */
 bool step_next(struct loop_job *job, struct step *step, uint32_t *index);

@@ -5,6 +5,12 @@
 
 #include "link/clock.h"
 
+enum {
+    PACE_TIMES = 32,       /* in the moving average of a pace */
+    NEW_PACE_PERCENT = 10, /* a pace follows its average only after such a change */
+    NEW_SPEED_PERCENT = 60 /* such a change is no jitter, so the average forgets the older times */
+};
+
 void recent_times_add(struct recent_times *times, uint64_t us)
 {
     times->us[times->count++ % RECENT_TIMES] = MAX(us, 1);
@@ -16,6 +22,21 @@ uint64_t recent_times_usual(const struct recent_times *times)
     const uint64_t a = times->us[0], b = times->us[1], c = times->us[2];
     _Static_assert(RECENT_TIMES == 3, "times that are missing are 0");
     return times->count == 1 ? a : MAX(MIN(a, b), MIN(MAX(a, b), c));
+}
+
+static bool differ_by(uint64_t a, uint64_t b, unsigned percent)
+{
+    return 100 * MAX(a, b) > (100 + percent) * MIN(a, b);
+}
+
+void pace_add(struct pace *pace, uint64_t usual_us)
+{
+    if (differ_by(usual_us, pace->average_us, NEW_SPEED_PERCENT))
+        pace->count = 0;
+    pace->count = MIN(pace->count + 1, PACE_TIMES);
+    pace->average_us = ((pace->count - 1) * pace->average_us + usual_us) / pace->count;
+    if (differ_by(pace->average_us, pace->us, NEW_PACE_PERCENT))
+        pace->us = pace->average_us;
 }
 
 uint32_t whole_ms(uint64_t us)

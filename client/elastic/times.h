@@ -20,6 +20,17 @@ void recent_times_add(struct recent_times *times, uint64_t us);
 /* Returns at least 1, or 0 if there is no time. One outlier does not change the usual time. */
 uint64_t recent_times_usual(const struct recent_times *times);
 
+/* An average that changes rarely. The server divides each step by the workers' paces, and a new
+ * division wastes the data that they have prefetched. */
+struct pace {
+    uint64_t us; /* 0: unknown */
+    uint64_t average_us;
+    uint64_t count; /* of the times in the average */
+};
+
+/* usual_us: from recent_times_usual(), so that one outlier does not count as a new speed. */
+void pace_add(struct pace *pace, uint64_t usual_us);
+
 /* Rounds up, and caps the result. */
 uint32_t whole_ms(uint64_t us);
 

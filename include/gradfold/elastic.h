@@ -149,6 +149,13 @@ typedef struct gf_loop_info {
     bool is_reporter;
 } gf_loop_info;
 
+/* The indices that a worker will probably compute next. No range includes its end. */
+typedef struct gf_forecast {
+    uint32_t assignment_end; /* the indices from the current one up to this one follow at once */
+    uint32_t part_begin;     /* the worker's usual part of each step, which may be empty */
+    uint32_t part_end;
+} gf_forecast;
+
 typedef struct gf_loop gf_loop;
 
 /* Joins the job and loads its checkpoint into the state, or begins the job with this state.
@@ -170,6 +177,14 @@ GF_API bool gf_loop_next_step(gf_loop *loop, uint64_t steps, uint64_t *step);
 /* Sets the index of a micro-batch that this worker must compute and push. Returns false when the
  * step has its mean. A step has one such pass: another call in the same step is an error. */
 GF_API bool gf_loop_next_microbatch(gf_loop *loop, uint32_t *index);
+
+/* For a program that prefetches its data. Call both after gf_loop_next_microbatch(). The forecast
+ * says what to prefetch. Once the data has arrived, report how long the program has waited for it,
+ * how long its loading took, and how many micro-batches the program loads at once. Workers have
+ * parts only after such a report. Neither function changes a result. */
+GF_API gf_forecast gf_loop_forecast(const gf_loop *loop);
+GF_API void gf_loop_report_load(gf_loop *loop, uint64_t waited_us, uint64_t load_us,
+                                uint32_t loaders);
 
 /* Gives a number to the micro-batch that is pushed next. name: copied. The names of a micro-batch
  * and 9 bytes for each may take 4,000 bytes. Metrics need not be equal if it is computed twice. */

@@ -86,6 +86,7 @@ struct claim_answer {
     bool is_reporter;
     enum order order;
     struct assignment assignment; /* ORDER_COMPUTE */
+    struct assignment part;       /* see the message ClaimResult */
     uint32_t deaths; /* workers that were lost in micro-batch `fatal` of the assignment */
     uint32_t fatal;
     uint32_t successor; /* ORDER_MOVE */

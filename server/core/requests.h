@@ -284,6 +284,8 @@ struct claim_offer {
     bool is_computing;
     uint32_t computing;
     uint64_t microbatch_us;
+    uint64_t load_us;
+    uint64_t pace_us;
     uint32_t push_ms;
     uint32_t busy_ms;
     uint32_t quiet_ms;

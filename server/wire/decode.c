@@ -318,6 +318,8 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
         .is_computing = from->has_computing,
         .computing = from->computing,
         .microbatch_us = from->microbatch_us,
+        .load_us = from->load_us,
+        .pace_us = from->pace_us,
         .push_ms = from->push_ms,
         .busy_ms = from->busy_ms,
         .quiet_ms = from->quiet_ms,

@@ -341,6 +341,22 @@ static bool encode_coordination(struct arena *arena, const struct part *part,
     return true;
 }
 
+/* An empty assignment is left out. */
+static bool encode_assignment(struct arena *arena, struct assignment assignment,
+                              Gradfold__V1__Assignment **to)
+{
+    if (assignment.microbatches == 0)
+        return true;
+    Gradfold__V1__Assignment *message = arena_alloc(arena, sizeof *message);
+    if (message == NULL)
+        return false;
+    gradfold__v1__assignment__init(message);
+    SET(message, first, assignment.first);
+    SET(message, microbatches, assignment.microbatches);
+    *to = message;
+    return true;
+}
+
 static bool encode_claim(struct arena *arena, const struct reply *reply,
                          Gradfold__V1__ClaimResult *to)
 {
@@ -357,13 +373,10 @@ static bool encode_claim(struct arena *arena, const struct reply *reply,
         SET(to, deaths, answer->deaths);
         SET(to, fatal, answer->fatal);
     }
-    if (answer->assignment.microbatches > 0) {
-        if (!(to->assignment = arena_alloc(arena, sizeof *to->assignment)))
-            return false;
-        gradfold__v1__assignment__init(to->assignment);
-        SET(to->assignment, first, answer->assignment.first);
-        SET(to->assignment, microbatches, answer->assignment.microbatches);
-    }
+    if (!encode_assignment(arena, answer->assignment, &to->assignment))
+        return false;
+    if (!encode_assignment(arena, answer->part, &to->part))
+        return false;
     return encode_head(arena, reply->part->elastic, &to->checkpoint) &&
            (answer->order != ORDER_START ||
             encode_coordination(arena, reply->part, &to->placement));

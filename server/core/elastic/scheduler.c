@@ -39,6 +39,54 @@ static uint64_t first_known(uint64_t first, uint64_t second)
     return first != 0 ? first : second;
 }
 
+/* -- The parts of workers that prefetch -- */
+
+/* A worker that replays old steps, or is frozen, would leave its part to the others. */
+static bool has_part(const struct worker_status *worker, const struct worker_status *owner)
+{
+    return worker->step + 1 >= owner->step || worker == owner;
+}
+
+static bool is_prefetching(struct worker_status *const *workers, size_t n_workers)
+{
+    for (size_t w = 0; w < n_workers; w++)
+        if (workers[w]->load_us > 0)
+            return true;
+    return false;
+}
+
+/* Each part is what its worker computes in the shortest time in which all can compute the step. So
+ * a small change of a pace rarely moves a part. A worker of unknown pace counts as the slowest. */
+struct assignment scheduler_part(struct worker_status *const *workers, size_t n_workers,
+                                 const struct worker_status *owner, uint32_t microbatches)
+{
+    if (!is_prefetching(workers, n_workers))
+        return (struct assignment){0};
+    uint64_t slowest_us = 1;
+    for (size_t w = 0; w < n_workers; w++)
+        if (has_part(workers[w], owner))
+            slowest_us = most(slowest_us, workers[w]->pace_us);
+    uint64_t low_us = 0, step_us = slowest_us * microbatches;
+    while (low_us < step_us) {
+        const uint64_t middle_us = low_us + (step_us - low_us) / 2;
+        uint64_t count = 0;
+        for (size_t w = 0; w < n_workers && count < microbatches; w++)
+            if (has_part(workers[w], owner))
+                count += middle_us / first_known(workers[w]->pace_us, slowest_us);
+        if (count >= microbatches)
+            step_us = middle_us;
+        else
+            low_us = middle_us + 1;
+    }
+    uint64_t first = 0;
+    for (size_t w = 0; w < n_workers && workers[w] != owner; w++)
+        if (has_part(workers[w], owner))
+            first += step_us / first_known(workers[w]->pace_us, slowest_us);
+    first = least(first, microbatches);
+    const uint64_t count = step_us / first_known(owner->pace_us, slowest_us);
+    return (struct assignment){(uint32_t)first, (uint32_t)least(count, microbatches - first)};
+}
+
 /* -- Assignments -- */
 
 bool scheduler_needs_assignment(const struct scheduler *d, struct assignment assignment)
@@ -66,23 +114,33 @@ struct scan {
     size_t n_held;
     /* The first assignment with missing chunks and no assignee; else empty. */
     struct assignment orphan;
-    struct assignment gap; /* the first run of free micro-batches; else empty */
-    uint32_t n_free;       /* micro-batches that are neither held nor pushed */
-    unsigned n_senders;    /* workers that are sending */
+    struct assignment own; /* the asker's part; the whole step if no worker prefetches */
+    /* The first run of free micro-batches in `own`; else the last run outside of it; else empty. */
+    struct assignment gap;
+    bool is_gap_own;
+    uint32_t n_free;    /* micro-batches that are neither held nor pushed */
+    unsigned n_senders; /* workers that are sending */
 };
 
 static void scan_gap(struct scan *scan, uint32_t begin, uint32_t end)
 {
     if (begin >= end)
         return;
-    if (scan->n_free == 0)
-        scan->gap = (struct assignment){begin, end - begin};
     scan->n_free += end - begin;
+    if (scan->is_gap_own)
+        return;
+    const uint32_t own_begin = (uint32_t)most(begin, scan->own.first);
+    const uint32_t own_end = (uint32_t)least(end, scan->own.first + scan->own.microbatches);
+    scan->is_gap_own = own_begin < own_end;
+    scan->gap = scan->is_gap_own ? (struct assignment){own_begin, own_end - own_begin}
+                                 : (struct assignment){begin, end - begin};
 }
 
-static struct scan scan_step(const struct scheduler *d)
+static struct scan scan_step(const struct scheduler *d, const struct worker_status *asker)
 {
-    struct scan scan = {.held = d->scratch};
+    struct scan scan = {.held = d->scratch, .own = {0, d->microbatches}};
+    if (is_prefetching(d->workers, d->n_workers))
+        scan.own = scheduler_part(d->workers, d->n_workers, asker, d->microbatches);
     for (size_t w = 0; w < d->n_workers; w++) {
         const struct worker_status *worker = d->workers[w];
         scan.n_senders += worker->is_sending;
@@ -204,9 +262,12 @@ static bool has_better_computer(const struct scheduler *d, const struct worker_s
 /* The most micro-batches that the asker can take without making the step end later than it must.
  * with_waiting: the other workers that wait take their part, too. */
 static uint32_t fair_count(const struct scheduler *d, const struct worker_status *asker,
-                           uint32_t n_free, bool with_waiting)
+                           const struct scan *scan, bool with_waiting)
 {
-    const struct forecast own = forecast_of(d, asker, asker);
+    const uint32_t n_free = scan->n_free;
+    struct forecast own = forecast_of(d, asker, asker);
+    if (!scan->is_gap_own)
+        own.start += asker->load_us;
     uint32_t low = 0, high = n_free;
     while (low < high) {
         const uint32_t count = high - (high - low) / 2;
@@ -262,9 +323,12 @@ static uint32_t assignment_size(const struct scheduler *d, const struct worker_s
 static uint32_t free_count(const struct scheduler *d, const struct worker_status *asker,
                            const struct scan *scan)
 {
-    uint32_t count = fair_count(d, asker, scan->n_free, true);
+    uint32_t count = fair_count(d, asker, scan, true);
+    /* The other workers would first have to load what the asker has prefetched. */
+    if (scan->is_gap_own && asker->load_us > 0)
+        count = (uint32_t)most(count, 1);
     /* A worker without a measured speed would never get one if it got no work. */
-    if (count == 0 && (asker->microbatch_us == 0 || fair_count(d, asker, scan->n_free, false) > 0))
+    if (count == 0 && (asker->microbatch_us == 0 || fair_count(d, asker, scan, false) > 0))
         count = 1;
     return count == 0 ? 0
                       : (uint32_t)least(assignment_size(d, asker, count), scan->gap.microbatches);
@@ -301,8 +365,8 @@ static uint64_t reassignment_time(const struct scheduler *d, const struct scan *
         first_known(UINT64_C(1000) * first_known(asker->push_ms, assignee->push_ms), UNKNOWN_US);
     /* All senders may share one link. A further push would then slow each of them. */
     const uint64_t link_us = push_us * (scan->n_senders + 1 - asker->is_sending);
-    const uint64_t own_us =
-        most(backup.microbatches * microbatch_us, us_until(d, asker->link_free_ms)) + link_us;
+    const uint64_t computing_us = asker->load_us + backup.microbatches * microbatch_us;
+    const uint64_t own_us = most(computing_us, us_until(d, asker->link_free_ms)) + link_us;
 
     /* The more a reassignment costs, the longer the timeout. The timeout doubles each time, or else
      * all idle workers would soon duplicate a micro-batch that is merely slow. */
@@ -313,6 +377,8 @@ static uint64_t reassignment_time(const struct scheduler *d, const struct scan *
     if (backup.is_computed)
         timeout_us = most(timeout_us, microbatch_us);
     timeout_us += UINT64_C(1000) * assignee->long_path_ms;
+    /* The assignee may be waiting for its data. A new worker does not know that time yet. */
+    timeout_us += first_known(assignee->load_us, asker->load_us);
     const uint64_t unresponsive = left_of(timeout_us << least(backup.doublings, DOUBLINGS_MAX),
                                           us_since(d, assignee->heard_ms));
     if (!backup.is_computed) { /* a much faster asker need not wait for the timeout */
@@ -372,15 +438,17 @@ static uint64_t first_reassignment(const struct scheduler *d, const struct scan 
 
 struct decision scheduler_decide(const struct scheduler *d, const struct worker_status *asker)
 {
-    struct scan scan = scan_step(d);
+    struct scan scan = scan_step(d, asker);
     /* The asker has no memory for a further sum until its link has sent one. */
     if (asker->n_assignments == LIMIT_HELD_ASSIGNMENTS)
         scan = (struct scan){.n_senders = scan.n_senders};
     if (scan.orphan.microbatches > 0 && !has_better_computer(d, asker, scan.orphan.microbatches))
         return (struct decision){.order = ORDER_COMPUTE, .assignment = scan.orphan};
     const uint32_t count = scan.n_free > 0 ? free_count(d, asker, &scan) : 0;
+    /* From the part of a different worker, the asker takes what that worker would reach last. */
+    const uint32_t first = scan.gap.first + (scan.is_gap_own ? 0 : scan.gap.microbatches - count);
     if (count > 0)
-        return (struct decision){.order = ORDER_COMPUTE, .assignment = {scan.gap.first, count}};
+        return (struct decision){.order = ORDER_COMPUTE, .assignment = {first, count}};
 
     struct decision reassignment;
     uint64_t wake = first_reassignment(d, &scan, asker, &reassignment);

@@ -12,6 +12,9 @@
  *    too. This is speculative execution, as in MapReduce.
  * 1 and 2 do not apply if a different worker is about to come, and would be faster.
  *
+ * If workers prefetch their data, each worker has a part of the step, and gets those micro-batches
+ * first. It must load any others before it can begin them, so 2 and 3 count that time.
+ *
  * A wrong decision costs only time: core/rounds/partial_sums.h lets each micro-batch count once. */
 #pragma once
 
@@ -33,6 +36,8 @@ struct worker_status {
     unsigned n_assignments;
     bool is_computing;         /* the worker computes the last of its assignments */
     uint64_t microbatch_us;    /* usual time of a micro-batch; 0: unknown */
+    uint64_t load_us;          /* of data that is not prefetched; 0: the worker never prefetches */
+    uint64_t pace_us;          /* microbatch_us without its jitter; 0: unknown */
     uint32_t local_steps;      /* for advice */
     uint32_t push_ms;          /* usual time for sending the sum of an assignment; 0: unknown */
     uint64_t mean_bytes;       /* about the size of a gradient */
@@ -76,6 +81,11 @@ struct decision {
 /* asker: one of the workers, which waits and is at the step. */
 struct decision scheduler_decide(const struct scheduler *scheduler,
                                  const struct worker_status *asker);
+
+/* The micro-batches that the owner, which is one of the workers, gets first in a step. The part is
+ * empty if no worker prefetches, or if the owner is too slow to shorten a step. */
+struct assignment scheduler_part(struct worker_status *const *workers, size_t n_workers,
+                                 const struct worker_status *owner, uint32_t microbatches);
 
 /* Is a worker's assignment still of use? Not if it is complete, or overlaps a different pushed
  * one. */

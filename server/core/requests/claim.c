@@ -412,6 +412,8 @@ static bool update_status(struct core *core, struct worker *worker, const struct
         .is_waiting = true,
         .is_idle = !is_for_scheduler(claim->want),
         .microbatch_us = least(claim->microbatch_us, LIMIT_TIME_MS * 1000),
+        .load_us = least(claim->load_us, LIMIT_TIME_MS * 1000),
+        .pace_us = least(claim->pace_us, LIMIT_TIME_MS * 1000),
         .local_steps = claim->local_steps,
         .push_ms = within_a_day_ms(claim->push_ms),
         .mean_bytes = claim->mean_bytes,

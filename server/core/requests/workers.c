@@ -123,6 +123,8 @@ void answer_claim(struct core *core, struct update *update, struct worker *worke
     reply->claim = (struct claim_answer){.order = decision.order,
                                          .assignment = decision.assignment,
                                          .is_reporter = is_reporter(worker->elastic, worker)};
+    reply->claim.part = scheduler_part(worker->elastic->workers, worker->elastic->n_workers,
+                                       &worker->status, worker->elastic->spec.microbatches);
     if (decision.order == ORDER_MOVE)
         reply->claim.successor = worker->elastic->placement.successor;
     /* Only a step that has committed a checkpoint waits for the disk. */

@@ -4,8 +4,8 @@ if(GRADFOLD_SANITIZE MATCHES thread)
 endif()
 
 gradfold_test(test_elastic_sim
-    SOURCES cables.c chronicle.c hosts.c machines.c main.c promises.c state_hash.c system_calls.c tasks.c
-        tight_memory.c trainer.c ../agenda.c
+    SOURCES cables.c chronicle.c hosts.c machines.c main.c prefetch.c promises.c state_hash.c system_calls.c
+        tasks.c tight_memory.c trainer.c ../agenda.c
     LINKS elastic lib wire core_rig PkgConfig::XXHASH m
     ARGUMENTS --seeds $<IF:$<CONFIG:Dev>,6,30>)
 target_include_directories(test_elastic_sim PRIVATE .. ${fold_tests})
@@ -19,9 +19,12 @@ add_test(NAME test_elastic_sim_long_paths
 # In these histories, the workers mostly have a single sum.
 add_test(NAME test_elastic_sim_tight_memory
     COMMAND test_elastic_sim --from 1000000 --seeds $<IF:$<CONFIG:Dev>,4,24>)
+# In these histories, most workers prefetch their data.
+add_test(NAME test_elastic_sim_prefetch
+    COMMAND test_elastic_sim --from 2000000 --seeds $<IF:$<CONFIG:Dev>,4,24>)
 # With ASan on a busy machine, these tests can take more than five minutes.
 set_tests_properties(test_elastic_sim test_elastic_sim_returns test_elastic_sim_long_paths
-    test_elastic_sim_tight_memory PROPERTIES TIMEOUT 900)
+    test_elastic_sim_tight_memory test_elastic_sim_prefetch PROPERTIES TIMEOUT 900)
 if(CMAKE_C_FLAGS MATCHES "--coverage")
     target_compile_definitions(test_elastic_sim PRIVATE WITH_COVERAGE)
 endif()

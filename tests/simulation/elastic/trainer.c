@@ -9,6 +9,7 @@
 #include <string.h>
 
 #include "lib/client.h"
+#include "prefetch.h"
 #include "state_hash.h"
 #include "world.h"
 
@@ -153,6 +154,7 @@ static void train(struct trainer *trainer, float *numbers, float *means)
     const uint64_t time = world.microbatch_time[trainer->process->machine];
     uint64_t step;
     uint32_t index;
+    gf_forecast expected = {0};
     while (gf_loop_next_step(trainer->loop, world.steps + world.calls_finish, &step)) {
         promise_state(trainer, step);
         if (step == world.steps || trainer->has_converged) {
@@ -163,6 +165,7 @@ static void train(struct trainer *trainer, float *numbers, float *means)
         trainer->state->steps++;
         bool is_late = false;
         while (gf_loop_next_microbatch(trainer->loop, &index)) {
+            prefetch_load(trainer->loop, trainer->process->machine, index, &expected);
             for (uint64_t i = 0, n = world.elements; i < n; i++)
                 numbers[i] = (float)gradient_of(trainer->state->weights[i], index);
             const uint64_t duration = world.has_exact_times ? time : time + any_below(time / 4);

@@ -260,6 +260,68 @@ static void a_late_report_of_a_sender_does_not_cost_a_long_microbatch(void **sta
     assert_int_equal(decide_after_silence_of_sender(15000).order, ORDER_COMPUTE);
 }
 
+/* -- Workers that prefetch -- */
+
+static struct worker_status prefetcher(uint64_t pace_ms, uint64_t load_ms)
+{
+    return (struct worker_status){.step = 5,
+                                  .microbatch_us = 1000 * pace_ms,
+                                  .pace_us = 1000 * pace_ms,
+                                  .load_us = 1000 * load_ms,
+                                  .push_ms = 1};
+}
+
+static void assert_assignment(struct assignment assignment, uint32_t first, uint32_t microbatches)
+{
+    assert_int_equal(assignment.first, first);
+    assert_int_equal(assignment.microbatches, microbatches);
+}
+
+static void parts_follow_the_paces_of_the_workers_that_keep_up(void **state)
+{
+    (void)state;
+    struct worker_status fast = prefetcher(100, 400), slow = prefetcher(290, 400);
+    struct worker_status joiner = prefetcher(0, 0);
+    struct worker_status *workers[] = {&fast, &slow, &joiner};
+    joiner.step = 3;
+    assert_assignment(scheduler_part(workers, 3, &fast, 16), 0, 12);
+    assert_assignment(scheduler_part(workers, 3, &slow, 16), 12, 4);
+    joiner.step = 4;
+    assert_assignment(scheduler_part(workers, 3, &fast, 16), 0, 10);
+    assert_assignment(scheduler_part(workers, 3, &slow, 16), 10, 3);
+    fast.load_us = slow.load_us = 0;
+    assert_assignment(scheduler_part(workers, 3, &fast, 16), 0, 0);
+}
+
+/* Of two equal workers, the asker has the second half of a step of 8, and has pushed `n_done` of
+ * them. The other worker has not begun, and is busy for `busy_ms`. */
+static struct decision decide_for_prefetcher(uint32_t n_done, uint64_t busy_ms, uint64_t load_ms)
+{
+    struct worker_status other = prefetcher(100, load_ms), asker = prefetcher(100, load_ms);
+    struct worker_status *workers[] = {&other, &asker};
+    struct held_assignment scratch[2 * LIMIT_HELD_ASSIGNMENTS];
+    const struct pushed_assignment pushed = {.assignment = {4, n_done}};
+    other.ready_ms = busy_ms;
+    asker.is_waiting = true;
+    const struct scheduler scheduler = {.step = 5,
+                                        .microbatches = 8,
+                                        .pushed = &pushed,
+                                        .n_pushed = n_done > 0,
+                                        .workers = workers,
+                                        .n_workers = 2,
+                                        .scratch = scratch};
+    return scheduler_decide(&scheduler, &asker);
+}
+
+static void a_prefetcher_takes_other_work_only_if_that_is_worth_a_load(void **state)
+{
+    (void)state;
+    assert_assignment(decide_for_prefetcher(0, 0, 800).assignment, 4, 1);
+    assert_int_equal(decide_for_prefetcher(4, 0, 800).order, ORDER_CONTINUE);
+    assert_assignment(decide_for_prefetcher(4, 0, 10).assignment, 3, 1);
+    assert_assignment(decide_for_prefetcher(4, 2000, 800).assignment, 3, 1);
+}
+
 /* -- Checkpoints by time -- */
 
 /* One worker, with a step of about 300 ms and a push of 60 ms. Its first state is small. */
@@ -318,6 +380,8 @@ int main(void)
         cmocka_unit_test(the_work_of_a_dead_worker_is_reassigned_at_once),
         cmocka_unit_test(the_share_of_a_frozen_worker_is_taken_over),
         cmocka_unit_test(a_late_report_of_a_sender_does_not_cost_a_long_microbatch),
+        cmocka_unit_test(parts_follow_the_paces_of_the_workers_that_keep_up),
+        cmocka_unit_test(a_prefetcher_takes_other_work_only_if_that_is_worth_a_load),
         cmocka_unit_test(a_new_job_on_a_slow_link_saves_only_its_first_step),
         cmocka_unit_test(an_interrupted_job_saves_sooner),
         cmocka_unit_test(a_freeze_within_a_save_is_not_used_as_its_cost),
