@@ -15,7 +15,7 @@ from gradfold._elastic.log import log_line
 from gradfold._elastic.loop import ElasticLoop
 from gradfold._torch_utils import batch_norm, data
 from gradfold._torch_utils.samples import sample_of
-from gradfold._torch_utils.step_batches import Position, StepBatches
+from gradfold._torch_utils.step_batches import DifferentData, Position, SkippingStopped, StepBatches
 from gradfold._util import env
 
 __all__ = ["Steps"]
@@ -120,8 +120,8 @@ class Steps:
     Args:
         job: The name of the training. None takes $GRADFOLD_JOB, which `gradfold worker` sets.
         loader: A DataLoader, also one that Accelerate has prepared, or any other iterable that
-            starts anew in each epoch. With `num_workers=0` and an indexed dataset, a worker loads
-            only the batches that it computes. Otherwise each worker reads all batches.
+            starts anew in each epoch. With a DataLoader of an indexed dataset, a worker loads
+            only its own share of the batches. Otherwise each worker reads all batches.
         model: The model, on its final device. Its trained weights and its buffers belong to the
             job's state. Its frozen weights do not, and must be equal on all workers.
         accumulation: The number of batches in a step. The last step of an epoch can have fewer.
@@ -180,10 +180,8 @@ class Steps:
         if self._adopt_scalers():  # a GradScaler must see the overflows, to skip those steps
             options.setdefault("non_finite", "propagate")
 
-        kind = data.IndexReader if data.IndexReader.can_read(loader) else data.Reader
-        reader = kind(loader, seed, accumulation, _refuse_loader)
-        reader.first_step = []
-        self._data = StepBatches(reader, accumulation, log_line)
+        self._data = StepBatches(loader, seed, accumulation, _refuse_loader, log_line)
+        self._position.first_floats = self._data.first_floats
         self.epoch, self.ends_epoch = 0, False
         self._step, self._steps_made = 0, 0
         self._loss: torch.Tensor | float | None = None
@@ -191,8 +189,7 @@ class Steps:
         self._frozen_samples: dict[str, Any] = {}
         self._was_training = False
         self._has_warned_of_length = False
-        settings = {"seed": seed, "batches in an epoch": self._stated_length, **reader.settings}
-        settings["dataloader_num_workers"] = reader.processes  # it changes the random numbers
+        settings = {"seed": seed, "batches in an epoch": self._stated_length, **self._data.settings}
         self.loop = ElasticLoop(
             None,
             job,
@@ -231,7 +228,6 @@ class Steps:
         Raises:
             SystemExit: The worker has left the job, as after SIGTERM under `gradfold worker`. So
                 the lines after the loop never save a model that is only partly trained.
-            RuntimeError: This worker's data differ from those of the other workers.
             TypeError: The script changes a frozen weight, or which weights are trained.
         """
         worker_command.end_turn()  # a script may train in several stages
@@ -253,16 +249,18 @@ class Steps:
 
         Raises:
             RuntimeError: The script uses `accelerator.accumulate()`, makes its update inside of
-                this loop, or calls `backward()` before it.
+                this loop, or calls `backward()` before it. Or this worker's data differ from those
+                of the other workers.
             gradfold.NonFinite: A gradient or a reported loss is NaN or infinite.
         """
         self._check_before_batches()
+        self._go_to_step()
         self._batch_norm.begin_step()
         for index in self.loop.microbatches():
             if not self._data.has(index):
                 self.loop.push(index, None)
                 continue
-            batch = self._data.load(index)
+            batch = self._data.load(index, self.loop)
             self._loss, self._metrics = None, {}
             self._seed_all("batch", index)
             with self._checked_batch():
@@ -315,16 +313,19 @@ class Steps:
 
     def _begin_step(self, step: int) -> None:
         self._step, self.epoch, self.ends_epoch = step, self._position.epoch, False
-        if not self._data.go_to(self._position):
-            raise RuntimeError(
-                f"cannot make step {step} of job '{self._job}': in epoch {self.epoch}, this worker "
-                "reads different data than the job has read, or none. Give all workers the same "
-                "files and the same num_workers, and make each pass over the data start from the "
-                "beginning"
-            )
         if self._steps_made == 0:
             self._frozen_samples = self._sample_frozen_weights()
         self._seed_all("step")
+
+    def _go_to_step(self) -> None:
+        """The data is read only now, so that it has what the script has set for this epoch."""
+        try:
+            self._data.go_to(self._position, lambda: self.loop._wants_to_leave)
+        except SkippingStopped:  # the worker has only loaded a checkpoint, so it loses nothing
+            raise SystemExit(_SIGTERM_STATUS) from None
+        except DifferentData as error:
+            message = f"cannot make step {self._step} of job '{self._job}': {error}"
+            raise RuntimeError(message) from None
 
     def _end_step(self) -> None:
         self._clear_gradients()

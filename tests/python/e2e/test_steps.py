@@ -16,7 +16,7 @@ import steps_trainings as trainings  # noqa: E402
 from cluster import run_script  # noqa: E402
 from pages import pasted  # noqa: E402
 from server import SCALE, wait_until  # noqa: E402
-from steps_trainings import ACCUMULATION, Rows, loss_of, new_model  # noqa: E402
+from steps_trainings import ACCUMULATION, Rows, Stream, loss_of, new_model  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn  # noqa: E402
 from torch.utils.data import DataLoader, TensorDataset  # noqa: E402
@@ -198,7 +198,7 @@ class CountingRows(Rows):
     [
         (lambda: DataLoader(CountingRows(), 4), "keep no counter"),
         (lambda: iter(DataLoader(Rows(), 4)), "each pass over the data start from the beginning"),
-        (lambda: DataLoader(Rows(), 4, num_workers=1, in_order=False), "Remove that option"),
+        (lambda: DataLoader(Stream(), 4, num_workers=1, in_order=False), "Remove that option"),
     ],
 )
 def test_data_that_cannot_be_read_again_is_refused_at_the_start(make_loader, remedy):
@@ -206,10 +206,10 @@ def test_data_that_cannot_be_read_again_is_refused_at_the_start(make_loader, rem
         new_steps(make_loader())
 
 
-def test_a_worker_with_other_loader_processes_is_refused():
-    train(*new_steps(), count=1)
+def test_a_worker_with_other_loader_processes_for_a_stream_is_refused():
+    train(*new_steps(DataLoader(Stream(), 4)), count=1)
     with pytest.raises(gradfold.AlreadyExists, match="num_workers"):
-        new_steps(DataLoader(Rows(), 4, num_workers=1))
+        new_steps(DataLoader(Stream(), 4, num_workers=1))
 
 
 def test_a_worker_whose_later_data_differ_is_refused():

@@ -376,6 +376,7 @@ class ElasticLoop:
         self._close = lib.gf_loop_close  # `lib` is gone at the interpreter's exit
         self._callbacks = _Callbacks(state, uncompared)
         self._is_in_step = self._is_in_call = self._has_left = self._has_taken_mean = False
+        self._wants_to_leave = False
         like_leaves, self._structure = trees.flatten(like)
         self._gradients = []
         for path, leaf in zip(trees.paths(self._structure), like_leaves):
@@ -538,6 +539,15 @@ class ElasticLoop:
         index = ffi.new("uint32_t *")
         while self._call(lib.gf_loop_next_microbatch, index):
             yield int(index[0])
+
+    def _forecast(self) -> tuple[int, range]:
+        """Returns the end of the current assignment, and this worker's usual part of a step."""
+        forecast = lib.gf_loop_forecast(self._handle())
+        return forecast.assignment_end, range(forecast.part_begin, forecast.part_end)
+
+    def _report_load(self, waited_seconds: float, load_seconds: float, loaders: int) -> None:
+        waited_us, load_us = round(1e6 * waited_seconds), round(1e6 * load_seconds)
+        lib.gf_loop_report_load(self._handle(), waited_us, load_us, loaders)
 
     def push(
         self,
@@ -705,6 +715,7 @@ class ElasticLoop:
         waits for a checkpoint, and ends. If no server answers for a timeout, the worker leaves
         without the checkpoint, and warns.
         """
+        self._wants_to_leave = True
         if self._is_open():
             lib.gf_loop_leave(self._slot[0])
 

@@ -26,7 +26,7 @@ from typing import Any
 import numpy as np
 import torch
 import xxhash
-from torch.utils.data import DataLoader, IterableDataset, default_collate
+from torch.utils.data import DataLoader, IterableDataset
 
 from gradfold._client.leaves import is_instance
 
@@ -46,7 +46,14 @@ _NOT_SEARCHED_OF_TRANSFORMERS = (
     ("transformers.modeling_utils", "PreTrainedModel"),
     ("transformers.tokenization_utils_base", "PreTrainedTokenizerBase"),
 )
-_NOT_SEARCHED_PACKAGES = ("accelerate.state", "fsspec", "logging", "multiprocess", "pyarrow")
+_NOT_SEARCHED_PACKAGES = (
+    "accelerate.state",
+    "fsspec",
+    "gradfold.",
+    "logging",
+    "multiprocess",
+    "pyarrow",
+)
 _SEARCHED_ITEMS = 200  # a longer container has rows of data
 _SCRIPT_SEED_MAX = 2**32  # of PyTorch; its default seed, and one from the system, are larger
 _END = object()
@@ -88,7 +95,7 @@ def _add_batch(hasher: xxhash.xxh32, batch: Any, with_floats: bool) -> None:
         hasher.update(repr(batch).encode())
 
 
-def _checksum_of(batches: list[Any], with_floats: bool = True) -> int:
+def checksum_of(batches: list[Any], with_floats: bool = True) -> int:
     hasher = xxhash.xxh32()
     _add_batch(hasher, batches, with_floats)
     return hasher.intdigest()
@@ -102,7 +109,7 @@ def _tensors_in(batch: Any) -> Iterator[torch.Tensor]:
             yield from _tensors_in(child)
 
 
-def _copy_of(batch: Any) -> Any:
+def copy_of(batch: Any) -> Any:
     """deepcopy() alone would lose pinned memory, and copy the whole storage of a view."""
     copies = {}
     tensors = list(_tensors_in(batch))  # alive until the end, so that their ids stay unique
@@ -160,19 +167,31 @@ def _is_searched(value: Any) -> bool:
     return not any(is_instance(value, *name) for name in _NOT_SEARCHED_OF_TRANSFORMERS)
 
 
-def _held_generators(loader: Any) -> Iterator[tuple[Any, Any]]:
-    """Yields each generator that the loader leads to, after the object that holds it."""
-    seen, queue = {id(loader): loader}, collections.deque([loader])
+def _held_objects(root: Any, kinds: type | tuple[type, ...]) -> Iterator[tuple[Any, Any]]:
+    """Yields each object of those kinds that `root` leads to, after the object that holds it."""
+    seen, queue = {id(root): root}, collections.deque([root])
     while queue:
         holder = queue.popleft()
         for value in _references(holder):
             if id(value) in seen or not _is_searched(value):
                 continue
             seen[id(value)] = value
-            if isinstance(value, _GENERATORS):
+            if isinstance(value, kinds):
                 yield holder, value
             else:
                 queue.append(value)
+
+
+def held_generators(root: Any) -> Iterator[tuple[Any, Any]]:
+    """Yields each generator that `root` leads to, after the object that holds it."""
+    return _held_objects(root, _GENERATORS)
+
+
+def state_key(generator: Any) -> bytes | float:
+    """Returns a value that is equal for generators in equal states."""
+    if isinstance(generator, torch.Generator):
+        return bytes(generator.get_state().numpy())
+    return float(copy.deepcopy(generator).random())
 
 
 def _get_state(generator: Any) -> Any:
@@ -190,7 +209,7 @@ def _set_state(generator: Any, state: Any) -> None:
         generator.set_state(state)
 
 
-def _set_seed(generator: Any, seed: int) -> None:
+def set_seed(generator: Any, seed: int) -> None:
     if isinstance(generator, np.random.Generator):
         _set_state(generator, type(generator.bit_generator)(seed).state)
     elif isinstance(generator, torch.Generator):
@@ -208,22 +227,51 @@ def _lacks_seed(generator: Any) -> bool:
 # -- Readers ---------------------------------------------------------------------------------------
 
 
-def _base_of(loader: Any) -> Any:
-    """Accelerate wraps the DataLoader."""
+def is_of_fabric(loader: Any) -> bool:
+    """Lightning publishes Fabric in two packages, so the class's module does not tell."""
+    return type(loader).__name__ == "_FabricDataLoader"
+
+
+def base_of(loader: Any) -> Any:
+    """Accelerate and Fabric wrap the DataLoader."""
+    if is_of_fabric(loader):
+        return loader._dataloader
     return getattr(loader, "base_dataloader", loader)
 
 
-def _set_epoch(loader: Any, epoch: int) -> None:
+def _data_loaders_in(loader: Any) -> list[Any]:
+    """Also finds those in an unknown wrapper, such as timm's, which moves batches to the GPU."""
+    base = base_of(loader)
+    if isinstance(base, DataLoader):
+        return [base]
+    return [base_of(held) for _, held in _held_objects(base, DataLoader)]
+
+
+def _set_epoch(loader: Any, data_loaders: list[Any], epoch: int) -> None:
     """A DistributedSampler or a stream takes its order from the epoch."""
+    if is_of_fabric(loader):  # it calls the sampler's set_epoch() with this count
+        loader._num_iter_calls = epoch
     if hasattr(loader, "set_epoch"):
         loader.set_epoch(epoch)
         return
-    sampler, batch_sampler, dataset = (
-        getattr(loader, name, None) for name in ("sampler", "batch_sampler", "dataset")
-    )
-    for part in sampler, batch_sampler, getattr(batch_sampler, "sampler", None), dataset:
+    parts = []
+    for holder in loader, *data_loaders:
+        parts += [getattr(holder, name, None) for name in ("sampler", "batch_sampler", "dataset")]
+        parts.append(getattr(getattr(holder, "batch_sampler", None), "sampler", None))
+    for part in {id(part): part for part in parts}.values():
         if part is not None and hasattr(part, "set_epoch"):
             part.set_epoch(epoch)
+
+
+def _remedy_for_unrepeatable(datasets: list[Any]) -> str:
+    classes = [kind for dataset in datasets for kind in type(dataset).__mro__]
+    if any(kind.__module__.startswith("webdataset.") for kind in classes):
+        # Its `seed=0` is repeatable, too, but gives all epochs one order.
+        return "For webdataset, pass shardshuffle=False, and write .shuffle(n, rng=random)"
+    return (
+        "Make each pass over the data start from the beginning: keep no counter, shuffle only a "
+        "copy of a list, and draw from the global generator of random, NumPy or PyTorch"
+    )
 
 
 class Reader:
@@ -240,6 +288,7 @@ class Reader:
         checksum: Of those batches.
         first_step: The batches of step 0.
         processes: The loader's `num_workers`.
+        is_stream: The loader reads an IterableDataset.
         settings: What other workers must have, too, to read the same batches.
     """
 
@@ -250,36 +299,40 @@ class Reader:
         self._accumulation, self._refusal = accumulation, refusal
         self._seeds: list[tuple[Any, int]] = []  # each held generator, and its seed for epoch 0
         self._given: list[tuple[Any, Any]] = []  # each held generator, and its state before the job
-        base = _base_of(loader)
-        self.processes: int = getattr(base, "num_workers", 0)
-        if getattr(base, "persistent_workers", False):  # they would keep their generators
-            vars(base)["persistent_workers"] = False
-        if not getattr(base, "in_order", True) and base.num_workers > 0:
-            raise refusal(
-                "with in_order=False, the order of its batches depends on timing, so no other "
-                "worker could read the same data. Remove that option"
-            )
+        base = base_of(loader)
+        self._data_loaders = _data_loaders_in(loader)
+        self.processes: int = sum(held.num_workers for held in self._data_loaders)
+        datasets = [base, *(held.dataset for held in self._data_loaders)]
+        self.is_stream = any(isinstance(dataset, IterableDataset) for dataset in datasets)
+        self._prepare_processes()
 
         # A collator may make its generator only for its first batch.
-        with_other_seeds = _checksum_of(self._read_first_step("trial"))
+        with_other_seeds = checksum_of(self._read_first_step("trial"))
         has_generators = self._adopt_generators(base)
-        checksum = _checksum_of(self._read_first_step("job"))
-        self.first_step = self._read_first_step("job")
-        if not self.first_step or _checksum_of(self.first_step) != checksum:
+        checksum = checksum_of(self._read_first_step("job"))
+        self.first_step = self._read_first_step("job", is_repeat=True)
+        if not self.first_step or checksum_of(self.first_step) != checksum:
             raise refusal(
                 "its first batches are missing or different when they are read again with the same "
-                "seeds, so no other worker could read the same data. Make each pass over the data "
-                "start from the beginning: keep no counter, shuffle only a copy of a list, and "
-                "draw from the global generator of random, NumPy or PyTorch"
+                "seeds, so no other worker could read the same data. "
+                + _remedy_for_unrepeatable(datasets)
             )
-        shared_checksum = _checksum_of(self.first_step, with_floats=False)
+        shared_checksum = checksum_of(self.first_step, with_floats=False)
         self.settings: dict[str, Any] = {"the data of the first step": f"{shared_checksum:08x}"}
         # Each process of a loader has its own random numbers, and its own shards of a stream.
-        is_stream = isinstance(getattr(base, "dataset", None), IterableDataset)
-        if is_stream or has_generators or with_other_seeds != checksum:
+        if self.is_stream or has_generators or with_other_seeds != checksum:
             self.settings["dataloader_num_workers"] = self.processes
 
-    def _read_first_step(self, purpose: str) -> list[Any]:
+    def _prepare_processes(self) -> None:
+        for held in self._data_loaders:
+            vars(held)["persistent_workers"] = False  # they would keep their generators
+            if not getattr(held, "in_order", True) and held.num_workers > 0:
+                raise self._refusal(
+                    "with in_order=False, the order of its batches depends on timing, so no other "
+                    "worker could read the same data. Remove that option"
+                )
+
+    def _read_first_step(self, purpose: str, is_repeat: bool = False) -> list[Any]:
         batches = self.read(self.open_epoch(0, purpose), self._accumulation)
         self._abandon_epoch()
         return batches
@@ -305,7 +358,7 @@ class Reader:
     def _adopt_generators(self, loader: Any) -> bool:
         """Returns True if anything but a sampler holds a generator."""
         next_numbers: dict[Any, int] = {}
-        for holder, generator in _held_generators(loader):
+        for holder, generator in held_generators(loader):
             if type(holder).__module__.startswith("datasets."):
                 self._check_stream_has_seed(generator)
                 continue
@@ -321,12 +374,7 @@ class Reader:
                 )
                 continue
             # Equal generators stay equal, such as one for images and one for their masks.
-            key = (
-                _get_state(generator).numpy().tobytes()
-                if is_torch
-                else copy.deepcopy(generator).random()
-            )
-            number = next_numbers.setdefault(key, len(next_numbers))
+            number = next_numbers.setdefault(state_key(generator), len(next_numbers))
             self._seeds.append((generator, seed_of(self._seed, "generator", number)))
         return bool(next_numbers)
 
@@ -343,22 +391,15 @@ class Reader:
         self._hasher = xxhash.xxh32()
         self._after_last_read: list[tuple[Any, Any]] = []
         for generator, seed in self._seeds:
-            _set_seed(generator, (seed + epoch) % _SCRIPT_SEED_MAX)
+            set_seed(generator, (seed + epoch) % _SCRIPT_SEED_MAX)
         seed_all(seed_of(self._seed, purpose, epoch))
 
     def open_epoch(self, epoch: int, purpose: str = "job") -> Iterator[Any]:
         """Begins an epoch, and returns the iterator for `read()`."""
         self._abandon_epoch()
         self.begin_epoch(epoch, purpose)
-        _set_epoch(self._loader, epoch)
+        _set_epoch(self._loader, self._data_loaders, epoch)
         return self._new_iterator()
-
-    def load(self, item: Any, number: int) -> Any:
-        """Returns the batch for an item from `read()`. `number` is its place in the epoch.
-
-        It is a copy, because a program may change its batch, and may have to compute it again.
-        """
-        return _copy_of(item)
 
     def read(self, iterator: Iterator[Any], count: int) -> list[Any]:
         """Returns fewer batches at the end of the data."""
@@ -374,63 +415,3 @@ class Reader:
             batches.append(batch)
         self._after_last_read = [(generator, _get_state(generator)) for generator, _ in self._seeds]
         return batches
-
-
-class IndexReader(Reader):
-    """Reads only the indices of the batches, so that a worker loads just those that it computes."""
-
-    def __init__(self, loader: Any, *arguments: Any) -> None:
-        base = _base_of(loader)
-        is_batched = base.batch_sampler is not None
-        self._sampler = base.batch_sampler if is_batched else base.sampler
-        self._device = loader.device if loader is not base else None
-        self._may_share_memory = base.collate_fn is not default_collate  # with the dataset
-        self._wanted: list[Any] = []  # the indices that `_fetcher` loads next
-
-        def wanted_indices() -> Iterator[Any]:
-            while True:
-                yield self._wanted.pop()
-
-        indices: dict[str, Any] = {"sampler": wanted_indices(), "batch_size": None}
-        if is_batched:
-            indices = {"batch_sampler": wanted_indices()}
-        self._fetcher = iter(
-            DataLoader(
-                base.dataset, collate_fn=base.collate_fn, pin_memory=base.pin_memory, **indices
-            )
-        )
-        super().__init__(loader, *arguments)
-
-    @staticmethod
-    def can_read(loader: Any) -> bool:
-        """A subclass with its own `__iter__` may do anything with the indices."""
-        base = _base_of(loader)
-        is_plain = isinstance(base, DataLoader) and type(base).__iter__ is DataLoader.__iter__
-        if not is_plain or base.num_workers > 0 or isinstance(base.dataset, IterableDataset):
-            return False
-        return loader is base or (
-            type(loader).__name__ == "DataLoaderShard" and not loader.skip_batches
-        )
-
-    def _new_iterator(self) -> Iterator[Any]:
-        return map(copy.copy, self._sampler)  # a sampler may fill one list again and again
-
-    def _read_first_step(self, purpose: str) -> list[Any]:
-        items = super()._read_first_step(purpose)
-        return [self.load(indices, number) for number, indices in enumerate(items)]
-
-    def load(self, item: Any, number: int) -> Any:
-        """Loads a batch. Its random numbers follow from its place, and not from earlier batches."""
-        place = "load", self._purpose, self.epoch, number
-        for generator, seed in self._seeds:
-            _set_seed(generator, seed_of(seed, *place))
-        seed_all(seed_of(self._seed, *place))
-        self._wanted.append(item)
-        batch = next(self._fetcher)
-        if self._may_share_memory:
-            batch = _copy_of(batch)
-        if self._device is None:
-            return batch
-        from accelerate.utils import send_to_device
-
-        return send_to_device(batch, self._device)

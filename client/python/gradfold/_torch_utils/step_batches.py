@@ -1,13 +1,31 @@
 """Gives a worker the batches of a step, wherever in the data that step lies."""
 
 import dataclasses
+import itertools
 import time
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, Protocol
 
-from gradfold._torch_utils.data import Reader
+from gradfold._torch_utils import data, float_sketch
+from gradfold._torch_utils.index_reader import IndexReader
 
 _SKIPPING_SECONDS = 10  # between two progress messages
+
+
+class DifferentData(Exception):
+    """This worker's data are not those of the job. The text says what to do."""
+
+
+class SkippingStopped(Exception):
+    """The worker has to leave before it has reached the job's position in the data."""
+
+
+class _Loop(Protocol):
+    """What prefetching needs of the ElasticLoop."""
+
+    def _forecast(self) -> tuple[int, range]: ...
+
+    def _report_load(self, waited_seconds: float, load_seconds: float, loaders: int) -> None: ...
 
 
 @dataclasses.dataclass
@@ -17,28 +35,71 @@ class Position:
     Attributes:
         batches: The number of batches that the epoch has before the step.
         checksum: Of those batches. It is 0 at the beginning of an epoch.
+        first_floats: A sketch of the floats in step 0, as the job's first worker has read them.
     """
 
     epoch: int = 0
     batches: int = 0
     checksum: int = 0
+    first_floats: list[float] = dataclasses.field(default_factory=list)
 
-    def state_dict(self) -> dict[str, int]:
+    def state_dict(self) -> dict[str, Any]:
         return dataclasses.asdict(self)
 
-    def load_state_dict(self, saved: dict[str, int]) -> None:
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
         vars(self).update(saved)
+
+
+def _expected_places(index: int, loop: _Loop, accumulation: int) -> Iterator[int]:
+    """Yields `index`, and then the batches that the worker will probably need, in ascending order.
+
+    The numbers count from the beginning of the current step, and continue through later steps.
+    """
+    assignment_end, part = loop._forecast()
+    yield from range(index, assignment_end)
+    if index in part:  # a worker takes from other parts only when its own is done
+        yield from range(assignment_end, part.stop)
+    if part:
+        for first in itertools.count(accumulation, accumulation):
+            yield from range(first + part.start, first + part.stop)
+
+
+def _order_of(batches: list[Any]) -> int:
+    """Labels show the order even if the floats are augmented, unless all batches have the same."""
+    labels = {data.checksum_of([batch], with_floats=False) for batch in batches[:-1]}
+    return data.checksum_of(batches, with_floats=len(labels) < 2)
 
 
 class StepBatches:
     """Reads a batch only when it is needed, so that the loader prefetches during the computing.
 
     The batches of the current step are kept, because a worker can get them in any order, and can
-    repeat a step.
+    repeat a step. Of an indexed dataset, only the indices are read and kept.
+
+    Attributes:
+        settings: What other workers must have, too, to read the same batches.
+        first_floats: This worker's value for `Position.first_floats`.
     """
 
-    def __init__(self, reader: Reader, accumulation: int, log: Callable[[str], None]) -> None:
-        self._reader, self._accumulation, self._log = reader, accumulation, log
+    def __init__(
+        self,
+        loader: Any,
+        seed: int,
+        accumulation: int,
+        refusal: Callable[[str], Exception],
+        log: Callable[..., None],
+    ) -> None:
+        kind = IndexReader if IndexReader.can_read(loader) else data.Reader
+        self._reader = reader = kind(loader, seed, accumulation, refusal)
+        self._accumulation, self._log = accumulation, log
+        self.settings = reader.settings | {"dataloader_num_workers": reader.processes}
+        if isinstance(reader, IndexReader):  # its random numbers do not depend on the processes
+            del self.settings["dataloader_num_workers"]
+        self.first_floats = float_sketch.sketch_of(reader.first_step)
+        # None: the order of the epochs needs no check, or has had it.
+        self._first_order = _order_of(reader.first_step) if reader.is_stream else None
+        reader.first_step = []
+        self._position = Position()  # of the current step
         self._iterator: Iterator[Any] | None = None
         self._has_ended = False  # the iterator has no further batch
         self._first = 0  # the number of the current step's first batch in its epoch
@@ -56,39 +117,91 @@ class StepBatches:
             self._checksums += [self._reader.checksum] * len(items)
         return len(self._items) >= count
 
-    def go_to(self, position: Position) -> bool:
-        """Begins a step. Returns False if the data do not lead to that position."""
+    def go_to(self, position: Position, wants_to_leave: Callable[[], bool]) -> None:
+        """Begins a step.
+
+        Raises:
+            DifferentData: The data do not lead to that position.
+            SkippingStopped: `wants_to_leave()` was true while earlier steps were being read.
+        """
+        if not float_sketch.are_close(position.first_floats, self.first_floats):
+            raise DifferentData(
+                "this worker reads different data than the job has read: the floating-point "
+                "numbers of the first step differ. Give all workers the same files, in the same "
+                "order, for example with sorted(), and the same transforms"
+            )
+        self._position = dataclasses.replace(position)
         is_ahead = self._reader.epoch == position.epoch and self._first <= position.batches
         if self._iterator is None or not is_ahead:
             self.close()  # so that the processes of two epochs never run together
             self._iterator = self._reader.open_epoch(position.epoch)
             self._has_ended, self._first, self._checksums = False, 0, [0]
+        self._skip_to(position.batches, wants_to_leave)
+        has_batch = self._read_until(1)
+        if not has_batch or self._checksums[0] != position.checksum:
+            raise DifferentData(
+                f"in epoch {position.epoch}, this worker reads different data than the job has "
+                "read, or none. Give all workers the same files, and make each pass over the data "
+                "start from the beginning"
+            )
+        if self._first_order is not None and position.epoch > 0 and position.batches == 0:
+            self._check_order()
+
+    def _skip_to(self, first: int, wants_to_leave: Callable[[], bool]) -> None:
+        """From one step to the next, the batches are read already, so no such step is given up."""
         told_at = time.monotonic()
-        while self._first < position.batches and self._read_until(1):
+        while self._first < first:
+            if not self._items and wants_to_leave():
+                raise SkippingStopped
+            if not self._read_until(1):
+                return
             del self._items[0], self._checksums[0]
             self._first += 1
             if time.monotonic() > told_at + _SKIPPING_SECONDS:
                 told_at = time.monotonic()
                 self._log(
                     f"reading the data that the job has used in this epoch: batch "
-                    f"{self._first:,} of {position.batches:,}"
+                    f"{self._first:,} of {first:,}"
                 )
-        return self._read_until(1) and self._checksums[0] == position.checksum
+
+    def _check_order(self) -> None:
+        """A stream that counts its passes in a persistent process loses that count here."""
+        self._read_until(self._accumulation)
+        if _order_of(self._items[: self._accumulation]) == self._first_order:
+            self._log(
+                f"epoch {self._reader.epoch} begins with the same batches as epoch 0. If the "
+                "stream should be shuffled anew, give its dataset a method set_epoch(epoch), and "
+                "derive the order from that number. The loader's processes restart in each epoch, "
+                "even with persistent_workers=True",
+                is_warning=True,
+            )
+        self._first_order = None
 
     def has(self, index: int) -> bool:
         """The last step of an epoch can be short."""
         return self._read_until(index + 1)
 
-    def load(self, index: int) -> Any:
-        return self._reader.load(self._items[index], self._first + index)
+    def load(self, index: int, loop: _Loop) -> Any:
+        """Returns the batch that the loop has just asked for. The program may change it."""
+        reader = self._reader
+        if not isinstance(reader, IndexReader):
+            return data.copy_of(self._items[index])  # the batch may have to be computed again
+        places = itertools.takewhile(self.has, _expected_places(index, loop, self._accumulation))
+        wanted = ((self._first + place, self._items[place]) for place in places)
+        batch, waited_seconds, load_seconds = reader.load(wanted, self._first)
+        loop._report_load(waited_seconds, load_seconds, reader.processes)
+        return batch
 
     def next_position(self) -> Position:
         """Reads one batch beyond the step, because a stream does not know its length."""
         if not self.has(self._accumulation):
-            return Position(self._reader.epoch + 1)
+            return Position(self._reader.epoch + 1, first_floats=self._position.first_floats)
         batches = self._first + self._accumulation
-        return Position(self._reader.epoch, batches, self._checksums[self._accumulation])
+        checksum = self._checksums[self._accumulation]
+        return dataclasses.replace(self._position, batches=batches, checksum=checksum)
 
     def close(self) -> None:
         """Ends the loader's processes."""
         self._iterator, self._items = None, []
+        if isinstance(self._reader, IndexReader):
+            self._reader.end_processes()

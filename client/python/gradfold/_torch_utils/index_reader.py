@@ -1,0 +1,218 @@
+"""Loads only those batches of an indexed dataset that a worker computes, and prefetches them.
+
+The worker reads the indices of all batches from the sampler, which is cheap. A second DataLoader
+loads the batches that the worker asks for, with the options of the script's loader. A batch's
+random numbers follow from its place in the epoch, so it does not matter which process of which
+worker loads it. A wrong expectation of what the worker will compute costs only time.
+"""
+
+import copy
+import itertools
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset, default_collate
+
+from gradfold._torch_utils import data
+
+_OPTIONS = "num_workers", "pin_memory", "timeout", "multiprocessing_context", "prefetch_factor"
+
+# Generators, each with the `data.state_key()` that it had when it was first seen.
+_KnownGenerators = list[tuple[Any, bytes | float]]
+
+
+class _Request(NamedTuple):
+    number: int  # the batch's place in its epoch
+    indices: Any
+
+
+class _SeededBatches:
+    """The dataset of the second DataLoader, for one epoch. Each loader process has a copy."""
+
+    def __init__(self, loader: Any, seed: int, generators: _KnownGenerators) -> None:
+        self._dataset, self._collate = loader.dataset, loader.collate_fn
+        self._start_process = loader.worker_init_fn
+        self._is_batched = loader.batch_sampler is not None
+        self._seed = seed
+        self.generators = generators
+        self._has_loaded = False
+
+    def start_process(self, process: int) -> None:
+        """The script's code expects its own dataset in get_worker_info()."""
+        object.__setattr__(torch.utils.data.get_worker_info(), "dataset", self._dataset)
+        if self._start_process is not None:
+            self._start_process(process)
+
+    def find_generators(self) -> bool:
+        """Returns True if there are new ones.
+
+        The process that loads must search. Only it has the generators that `worker_init_fn`
+        creates, and under spawn it has its own global variables.
+        """
+        keys = {id(generator): key for generator, key in self.generators}
+        held = [generator for _, generator in data.held_generators((self._dataset, self._collate))]
+        self.generators = [
+            (generator, keys[id(generator)] if id(generator) in keys else data.state_key(generator))
+            for generator in held
+        ]
+        return any(id(generator) not in keys for generator in held)
+
+    def __getitem__(self, request: _Request | None) -> tuple[int, Any, float] | None:
+        """Returns the batch's number, the batch, and the seconds that it took."""
+        if request is None:
+            return None
+        if self._has_loaded:
+            return self._load(request)
+        self._has_loaded = True
+        self.find_generators()
+        loaded = self._load(request)
+        # A dataset or a collator may create its generator only for its first batch.
+        has_new_generators = self.find_generators()
+        return self._load(request) if has_new_generators else loaded
+
+    def _load(self, request: _Request) -> tuple[int, Any, float]:
+        start = time.monotonic()
+        # Equal generators stay equal, such as one for images and one for their masks.
+        groups: dict[bytes | float, int] = {}
+        for generator, key in self.generators:
+            group = groups.setdefault(key, len(groups))
+            data.set_seed(generator, data.seed_of(self._seed, request.number, "generator", group))
+        data.seed_all(data.seed_of(self._seed, request.number))
+        if not self._is_batched:
+            samples = self._dataset[request.indices]
+        elif getattr(self._dataset, "__getitems__", None):
+            samples = self._dataset.__getitems__(request.indices)
+        else:
+            samples = [self._dataset[index] for index in request.indices]
+        batch = self._collate(samples)
+        return request.number, batch, time.monotonic() - start
+
+
+def _unchanged(loaded: Any) -> Any:
+    return loaded
+
+
+class IndexReader(data.Reader):
+    """A reader whose `read()` returns the indices of the batches, which `load()` then takes."""
+
+    def __init__(self, loader: Any, *arguments: Any) -> None:
+        self._base = data.base_of(loader)
+        batches = _SeededBatches(self._base, 0, [])
+        batches.find_generators()  # before any use, when equal generators are still equal
+        self._batches = batches
+        self._fetcher: Iterator[Any] | None = None  # None: the epoch has no processes yet
+        self._wanted: dict[int, Any] = {}  # indices by the batch's number, the most urgent first
+        self._requested: set[int] = set()
+        self._loaded: dict[int, tuple[Any, float]] = {}  # each batch, and the seconds that it took
+        super().__init__(loader, *arguments)
+
+    @staticmethod
+    def can_read(loader: Any) -> bool:
+        """A subclass with its own `__iter__` may do anything with the indices."""
+        base = data.base_of(loader)
+        is_plain = isinstance(base, DataLoader) and type(base).__iter__ is DataLoader.__iter__
+        if not is_plain or isinstance(base.dataset, IterableDataset):
+            return False
+        if loader is base or data.is_of_fabric(loader):
+            return True
+        return type(loader).__name__ == "DataLoaderShard" and not loader.skip_batches
+
+    def load(self, wanted: Iterable[tuple[int, Any]], oldest: int) -> tuple[Any, float, float]:
+        """Loads the first of the wanted batches, and prefetches the next ones.
+
+        Args:
+            wanted: The numbers of batches in the epoch, each with its indices.
+            oldest: No batch with a lower number will be wanted again.
+
+        Returns:
+            The batch, the seconds that the worker has waited for it, and those of its loading.
+        """
+        depth = self._base.num_workers * (self._base.prefetch_factor or 0)
+        self._wanted = dict(itertools.islice(wanted, 1 + depth))
+        number = next(iter(self._wanted))
+        start = time.monotonic()
+        if self._fetcher is None:
+            self._fetcher = self._start_fetcher(self._requests(), process_seed=0)
+        # A DataLoader takes a new request only when it returns a batch, so it must return one even
+        # if the wanted batch has arrived earlier.
+        self._fetch(self._fetcher)
+        while number not in self._loaded:
+            self._fetch(self._fetcher)
+        waited_seconds = time.monotonic() - start
+        batch, load_seconds = self._loaded.pop(number)
+        self._loaded = {later: kept for later, kept in self._loaded.items() if later >= oldest}
+        return self._for_program(batch), waited_seconds, load_seconds
+
+    def end_processes(self) -> None:
+        """The next `load()` starts new ones, which see what the script has changed until then."""
+        self._fetcher = None
+        self._requested, self._loaded = set(), {}
+
+    def _prepare_processes(self) -> None:
+        """The script's loader never starts its own."""
+
+    def _new_iterator(self) -> Iterator[Any]:
+        self.end_processes()
+        base = self._base
+        sampler = base.sampler if base.batch_sampler is None else base.batch_sampler
+        return map(copy.copy, sampler)  # a sampler may fill one list again and again
+
+    def _read_first_step(self, purpose: str, is_repeat: bool = False) -> list[Any]:
+        items = super()._read_first_step(purpose)
+        if purpose == "trial" or not items:
+            return items
+        requests = [_Request(number, indices) for number, indices in enumerate(items)]
+        # In the repeat, each batch comes to a different process, which has a different seed and has
+        # loaded something before. That shows a generator that _SeededBatches cannot find.
+        if is_repeat and self.processes > 0:
+            requests = [requests[0]] * (self.processes + 1) + requests
+        fetcher = self._start_fetcher(requests, process_seed=int(is_repeat))
+        return [self._for_program(batch) for _, batch, _ in fetcher][-len(items) :]
+
+    def _start_fetcher(self, requests: Iterable[Any], process_seed: int) -> Iterator[Any]:
+        seed = data.seed_of(self._seed, "load", self.epoch)
+        self._batches = batches = _SeededBatches(self._base, seed, self._batches.generators)
+        fetcher: DataLoader[Any] = DataLoader(
+            batches,  # type: ignore[arg-type]
+            batch_size=None,
+            sampler=requests,
+            collate_fn=_unchanged,
+            worker_init_fn=batches.start_process,
+            generator=torch.Generator().manual_seed(data.seed_of(seed, "processes", process_seed)),
+            **{name: getattr(self._base, name) for name in _OPTIONS},
+        )
+        return iter(fetcher)
+
+    def _requests(self) -> Iterator[_Request | None]:
+        """Yields None if all wanted batches are under way, because the DataLoader cannot wait."""
+        while True:
+            known = self._requested | self._loaded.keys()
+            number = next((number for number in self._wanted if number not in known), None)
+            if number is None:
+                yield None
+            else:
+                self._requested.add(number)
+                yield _Request(number, self._wanted[number])
+
+    def _fetch(self, fetcher: Iterator[Any]) -> None:
+        loaded = next(fetcher)
+        if loaded is not None:
+            number, batch, seconds = loaded
+            self._requested.remove(number)
+            self._loaded[number] = batch, seconds
+
+    def _for_program(self, batch: Any) -> Any:
+        # The program may change its batch, and any other collator may return the dataset's memory.
+        if self._base.collate_fn is not default_collate:
+            batch = data.copy_of(batch)
+        if self._loader is self._base or self._loader.device is None:
+            return batch
+        if data.is_of_fabric(self._loader):
+            fabric = sys.modules[type(self._loader).__module__]
+            return fabric.move_data_to_device(batch, self._loader.device)
+        from accelerate.utils import send_to_device
+
+        return send_to_device(batch, self._loader.device)
