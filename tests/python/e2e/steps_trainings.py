@@ -69,7 +69,9 @@ LOADERS = {
     "batch sampler": lambda: with_batch_sampler(Rows()),
     "no batching": lambda: data.DataLoader(table().split(5), batch_size=None),
     "stream": lambda: data.DataLoader(Stream(), 4),
-    "stream with processes": lambda: data.DataLoader(Stream(), 4, num_workers=2, drop_last=True),
+    "stream with processes": lambda: data.DataLoader(
+        Stream(), 4, num_workers=2, drop_last=True, multiprocessing_context="fork"
+    ),
     "accelerate": lambda: prepared(data.DataLoader(Rows(), 4, shuffle=True)),
     "accelerate with a stream": lambda: prepared(data.DataLoader(Stream(), 4)),
 }
