@@ -40,6 +40,17 @@ static void log_divergence(struct loop_job *job, const gf_state *own, const gf_s
                           "A small checkpoint_every repairs it sooner");
 }
 
+static void log_unreported_steps(gf_loop *loop, uint64_t loaded_step)
+{
+    const uint64_t step = loop->job.position.step;
+    if (loop->work.is_reporter && loop->work.number == step && loaded_step > step)
+        loop_log(&loop->job, true,
+                 "this worker was to report step %" PRIu64
+                 ", but must skip to the checkpoint of step %" PRIu64
+                 ". So the logs, evaluations or files of some steps in between may be missing",
+                 step, loaded_step);
+}
+
 void diagnose_replacement(gf_loop *loop, const struct packed_state *own, bool is_between_steps)
 {
     struct loop_job *job = &loop->job;
@@ -47,6 +58,7 @@ void diagnose_replacement(gf_loop *loop, const struct packed_state *own, bool is
     const struct position position = loop->fetched.head.position;
     if (!job->has_state || loop->updates == 0) /* a state without an update cannot have diverged */
         return;
+    log_unreported_steps(loop, position.step);
     const char *array = saved->non_finite > own->non_finite
                             ? state_non_finite_array(&saved->state, &own->state)
                             : NULL;

@@ -178,6 +178,39 @@ static bool check_new_plan(gf_loop *loop, uint64_t steps)
     return check_plan_covers(loop, steps, done);
 }
 
+static bool is_planned_by_state(const gf_loop *loop, uint64_t steps)
+{
+    return steps == GF_STEPS_BY_STATE && loop->args.count_steps != NULL;
+}
+
+/* Sets the number of steps that the current state must reach. given: by the program's call */
+static bool update_plan(gf_loop *loop, uint64_t given, uint64_t *steps)
+{
+    const uint64_t step = loop->job.position.step;
+    const bool is_by_state = is_planned_by_state(loop, given);
+    *steps = given;
+    if (is_by_state && loop->loaded.is_finish) {
+        *steps = step;
+    } else if (is_by_state) {
+        if (!loop->args.count_steps(loop->args.context, step, steps))
+            return loop_fail(&loop->job, GF_CLIENT_CANCELLED,
+                             "the program's count_steps function has failed");
+    }
+    loop->work.is_plan_estimate = is_by_state && *steps > step;
+    loop->work.planned_steps = is_planned_by_state(loop, *steps) ? 0 : *steps;
+    return true;
+}
+
+static bool begin_plan(gf_loop *loop, uint64_t given)
+{
+    uint64_t steps;
+    if (!update_plan(loop, given, &steps))
+        return false;
+    if (loop->work.is_plan_estimate) /* the job may have done more steps than that */
+        return true;
+    return check_new_plan(loop, steps);
+}
+
 static bool hash_user_state(gf_loop *loop, uint64_t *hash)
 {
     struct packed_state view = {0};
@@ -252,7 +285,7 @@ static void begin_step_or_end(gf_loop *loop, uint64_t steps)
         enter_phase(loop, loop->work.is_leaving ? PHASE_LEFT : PHASE_PLAN_DONE);
 }
 
-static bool advance_step(gf_loop *loop, uint64_t steps)
+static bool advance_step(gf_loop *loop, uint64_t given_steps)
 {
     if (loop->phase == PHASE_OPENED && loop->job.wants_to_leave) /* it has no step to save */
         enter_phase(loop, PHASE_LEFT);
@@ -268,10 +301,12 @@ static bool advance_step(gf_loop *loop, uint64_t steps)
     }
     if (is_in_step(loop))
         end_step(loop, false);
-    else if (check_new_plan(loop, steps))
+    else if (begin_plan(loop, given_steps))
         enter_phase(loop, PHASE_BETWEEN_STEPS);
-    loop->work.planned_steps = steps;
     while (!loop_has_failed(loop) && loop->phase == PHASE_BETWEEN_STEPS) {
+        uint64_t steps;
+        if (!update_plan(loop, given_steps, &steps))
+            break;
         if (check_plan_covers(loop, steps, loop->job.position.step))
             begin_step_or_end(loop, steps);
     }
@@ -710,5 +745,9 @@ bool gf_loop_metrics(gf_loop *loop, const gf_metric **metrics, size_t *n)
 gf_loop_info gf_loop_get_info(const gf_loop *loop)
 {
     const struct step *work = &loop->work;
-    return (gf_loop_info){.workers = work->n_workers, .is_reporter = work->is_reporter};
+    const bool has_ended_pass = loop->phase == PHASE_HAS_OUTCOME || loop->phase == PHASE_UPDATING;
+    const bool has_mean = has_ended_pass && work->outcome == STEP_HAS_MEAN;
+    const bool is_repeat = loop->check.update == CHECK_SECOND_TIME;
+    return (gf_loop_info){.workers = work->n_workers,
+                          .should_report = work->is_reporter && has_mean && !is_repeat};
 }

@@ -260,6 +260,7 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
     SET(&claim, step, step->number);
     SET(&claim, want, want);
     SET(&claim, planned_steps, step->planned_steps);
+    SET(&claim, is_plan_estimate, step->is_plan_estimate);
     SET(&claim, finish, step->is_finish);
     const bool trains = want == WANT(STEP) || want == WANT(WORK) || want == WANT(NOTHING);
     SET(&claim, is_leaving, trains ? job->wants_to_leave : step->is_leaving);

@@ -50,6 +50,7 @@ struct step {
     bool pushes_alone;      /* the worker never keeps a mean, so that others can replay each step */
     char name[64];          /* of this worker, for people */
     uint64_t planned_steps; /* 0: unknown */
+    bool is_plan_estimate;  /* see the message Claim */
     bool is_finish;         /* the program has ended the training before this step */
 
     uint64_t number;
@@ -82,7 +83,7 @@ struct step {
     uint64_t reached_step;         /* the highest that a worker has asked for, at the last answer */
     struct checkpoint_head newest; /* at the last answer */
     uint32_t n_workers;            /* at the last answer */
-    bool is_reporter;              /* at the last answer */
+    bool is_reporter;              /* of step `number`, at the last answer */
     uint32_t successor;            /* of the last answer, if that was ORDER_MOVE */
     uint64_t outrun_ms; /* the time of the job's steps if the worker cannot catch up; else 0 */
     struct recent_times microbatch_times;

@@ -126,7 +126,14 @@ typedef struct gf_loop_args {
     /* The bytes that the first update will add to the state, such as the moments that an optimizer
      * creates then. Is used only for the estimate of the host memory: see docs/memory.md. */
     uint64_t later_state_bytes;
+    /* For a training whose state decides when it ends, as by its position in the data. With
+     * GF_STEPS_BY_STATE, gf_loop_next_step() calls it between steps and after each load, for a state
+     * that has done `step` steps. Set *steps to `step` to end the loop. Otherwise set a higher
+     * estimate for the job's status, or leave it. Return false after an error, which ends the loop. */
+    bool (*count_steps)(void *context, uint64_t step, uint64_t *steps);
 } gf_loop_args;
+
+#define GF_STEPS_BY_STATE UINT64_MAX
 
 /* Consecutive bytes of one gradient. */
 typedef struct gf_piece {
@@ -144,9 +151,10 @@ typedef struct gf_metric {
 /* The job's status as of this worker's last step. */
 typedef struct gf_loop_info {
     uint32_t workers; /* number of live workers, including this one */
-    /* True for one live worker at a time, which may write a log that the workers share. The role
-     * passes on if that worker ends or falls behind. */
-    bool is_reporter;
+    /* This worker should log, evaluate or save for the current step. It is false until the step's
+     * micro-batches have ended. Without a fault, it is true once for each step, on one worker, and
+     * also if the step is a replay there. A worker that must skip such steps logs a warning. */
+    bool should_report;
 } gf_loop_info;
 
 /* The indices that a worker will probably compute next. No range includes its end. */
@@ -229,8 +237,8 @@ GF_API bool gf_loop_metrics(gf_loop *loop, const gf_metric **metrics, size_t *n)
 
 GF_API gf_loop_info gf_loop_get_info(const gf_loop *loop);
 
-/* Has a worker gone beyond this step already, or is the step's mean lost? Do not log or save in such
- * a step. For each step, at least one worker gets false, and completes the lines after its update. */
+/* Has a worker gone beyond this step already, or is the step's mean lost? For each step, at least
+ * one worker gets false, and completes the lines after its update. See also gf_loop_info. */
 GF_API bool gf_loop_is_replay(const gf_loop *loop);
 
 /* Ends the job permanently, for all workers. Call it after gf_loop_mean() and the update, or before

@@ -241,6 +241,8 @@ struct worker {
     size_t n_paths;
     uint32_t exchange_ms;
     uint64_t planned_steps;
+    bool is_plan_estimate;
+    uint64_t reports_from, reports_until; /* the steps that it logs for the job, without the last */
     uint32_t computing; /* the micro-batch that the worker computes, if status.is_computing */
     uint32_t busy_ms;
     uint32_t quiet_ms;

@@ -277,6 +277,7 @@ struct claim_offer {
     int want;
     uint32_t wait_ms;
     uint64_t planned_steps;
+    bool is_plan_estimate;
     bool is_finish;
     const char *name;
     const struct assignment *assignments;

@@ -311,6 +311,7 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
         .want = (int)FIELD(from, want, 0),
         .wait_ms = from->wait_ms,
         .planned_steps = from->planned_steps,
+        .is_plan_estimate = from->is_plan_estimate,
         .is_finish = from->finish,
         .name = text_or_empty(from->name),
         .assignments = assignments,

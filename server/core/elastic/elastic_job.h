@@ -96,8 +96,9 @@ struct elastic_job {
     struct held_assignment *scratch; /* for struct scheduler */
     size_t n_workers;
     size_t capacity;
-    struct worker *reporter; /* the worker that logs for the job; NULL: none */
-    struct heap_node wake;   /* core.elastic_wakes: when claims that wait are looked at again */
+    struct worker *reporter;  /* the worker that logs for the job; NULL: none */
+    uint64_t unreported_step; /* earlier steps belong to former reporters */
+    struct heap_node wake;    /* core.elastic_wakes: when claims that wait are looked at again */
 
     struct coordination placement;
     struct save_order save;

@@ -149,7 +149,8 @@ static bool may_assign_next_step(const struct core *core, const struct worker *w
     const uint64_t next = worker->position.step + 1;
     if (worker->status.long_path_ms == 0 || worker->want != WANT_WORK)
         return false;
-    if (next != elastic_job_steps_done(elastic) || next >= worker->planned_steps)
+    const bool is_beyond_plan = !worker->is_plan_estimate && next >= worker->planned_steps;
+    if (next != elastic_job_steps_done(elastic) || is_beyond_plan)
         return false;
     if (elastic_job_worst_death(elastic) != NULL) /* only ORDER_COMPUTE can tell of that */
         return false;
@@ -305,15 +306,20 @@ static bool has_plan(int want)
 }
 
 /* The plan is the largest of the connected workers. So a helper with fewer steps does not make the
- * job look finished. */
+ * job look finished. The estimate of a worker that is behind does not count: a low one would make
+ * the job look finished, and a high one would hide its result. */
 static uint64_t plan_after(const struct elastic_job *elastic, const struct event *event)
 {
-    uint64_t steps = event->claim->planned_steps;
-    if (steps == 0 || steps == elastic->planned_steps || !has_plan(event->claim->want))
+    const struct claim_offer *claim = event->claim;
+    uint64_t steps = claim->planned_steps;
+    const bool counts =
+        claim->is_plan_estimate ? claim->step >= elastic_job_steps_done(elastic) : steps != 0;
+    if (!counts || steps == elastic->planned_steps || !has_plan(claim->want))
         return elastic->planned_steps;
     for (size_t i = 0; i < elastic->n_workers; i++) {
         const struct worker *other = worker_at(elastic, i);
-        if (other != &event->peer->worker && has_plan((int)other->want))
+        const bool is_outdated = other->is_plan_estimate && other->position.step < claim->step;
+        if (other != &event->peer->worker && has_plan((int)other->want) && !is_outdated)
             steps = most(steps, other->planned_steps);
     }
     return steps;
@@ -402,6 +408,7 @@ static bool update_status(struct core *core, struct worker *worker, const struct
     snprintf(worker->name, sizeof worker->name, "%s", claim->name);
     utf8_clean(worker->name);
     worker->planned_steps = claim->planned_steps;
+    worker->is_plan_estimate = claim->is_plan_estimate;
     worker->computing = claim->computing;
     worker->busy_ms = within_a_day_ms(claim->busy_ms);
     worker->quiet_ms = within_a_day_ms(claim->quiet_ms);

@@ -103,16 +103,44 @@ static void follow_order(struct core *core, struct worker *worker, struct decisi
     }
 }
 
-/* A reporter that falls behind, as by a freeze, loses that role to one that keeps up. */
-static bool is_reporter(struct elastic_job *elastic, struct worker *worker)
+/* The role begins after the steps that earlier reporters have made or kept, unless the job has
+ * gone back since. */
+static void appoint_reporter(struct elastic_job *elastic, struct worker *worker)
+{
+    elastic->reporter = worker;
+    worker->reports_from = least(elastic->unreported_step, elastic->placement.reached_step);
+    worker->reports_until = UINT64_MAX;
+}
+
+/* The reporter keeps the steps before `step`. */
+static void dismiss_reporter(struct elastic_job *elastic, uint64_t step)
+{
+    elastic->unreported_step = most(step, elastic->reporter->reports_from);
+    elastic->reporter->reports_until = elastic->unreported_step;
+    elastic->reporter = NULL;
+}
+
+/* A reporter that falls behind, as by an evaluation or a freeze, loses that role to one that keeps
+ * up. It must still report the steps up to then, which the other workers have passed in silence. */
+static void update_reporter(struct elastic_job *elastic, struct worker *worker)
 {
     const uint64_t done = elastic_job_steps_done(elastic);
     const struct worker *reporter = elastic->reporter;
-    const bool keeps_up = worker_has_position(worker) && worker->status.step + 1 >= done;
-    const bool is_vacant = reporter == NULL || reporter->status.step + REPORTER_LAG_STEPS < done;
-    if (keeps_up && is_vacant)
-        elastic->reporter = worker;
-    return elastic->reporter == worker;
+    const bool keeps_up = worker_has_position(worker) && worker->position.step + 1 >= done;
+    if (!keeps_up || worker->want == WANT_RESULT)
+        return;
+    if (reporter != NULL && reporter->want == WANT_RESULT)
+        dismiss_reporter(elastic, reporter->position.step);
+    else if (reporter != NULL && reporter->status.step + REPORTER_LAG_STEPS < done)
+        dismiss_reporter(elastic, worker->position.step);
+    if (elastic->reporter == NULL)
+        appoint_reporter(elastic, worker);
+}
+
+static bool reports_its_step(const struct worker *worker)
+{
+    const uint64_t step = worker->position.step;
+    return step >= worker->reports_from && step < worker->reports_until;
 }
 
 void answer_claim(struct core *core, struct update *update, struct worker *worker,
@@ -120,9 +148,10 @@ void answer_claim(struct core *core, struct update *update, struct worker *worke
 {
     const struct death *death = elastic_job_worst_death(worker->elastic);
     struct reply *reply = reply_to_claim(core, worker, &worker->reply);
+    update_reporter(worker->elastic, worker);
     reply->claim = (struct claim_answer){.order = decision.order,
                                          .assignment = decision.assignment,
-                                         .is_reporter = is_reporter(worker->elastic, worker)};
+                                         .is_reporter = reports_its_step(worker)};
     reply->claim.part = scheduler_part(worker->elastic->workers, worker->elastic->n_workers,
                                        &worker->status, worker->elastic->spec.microbatches);
     if (decision.order == ORDER_MOVE)
@@ -177,7 +206,7 @@ void worker_leave(struct core *core, struct worker *worker)
     if (elastic->files.writer == worker)
         elastic->files.writer = NULL;
     if (elastic->reporter == worker)
-        elastic->reporter = NULL;
+        dismiss_reporter(elastic, worker->position.step);
     elastic->left_ms = core->now_ms;
     elastic_job_wake(core, elastic);
     end_wait(worker);
@@ -263,6 +292,7 @@ void worker_join(struct core *core, struct update *update, struct elastic_job *e
     worker->elastic = elastic;
     worker->joined_ms = core->now_ms;
     worker->number = 0;
+    worker->reports_from = worker->reports_until = 0;
     worker->times = (struct step_times){0};
     worker->state.is_known = false;
     worker->assigned = worker->assigned_before = 0;

@@ -173,14 +173,52 @@ def test_settings_as_a_dict_name_the_key_that_differs(client, name):
         Worker(client, name, settings=settings | {"a": [*range(99), 0]})
 
 
-def test_one_worker_reports_until_it_falls_behind(client, name):
-    first, second = (
-        Worker(client, name, check_determinism=False),
-        Worker(client, name, check_determinism=False),
-    )
-    rest, second_rest = first.each_step(30), second.each_step(30)
-    for _ in zip(range(3), rest, second_rest):
-        assert first.loop.info.is_reporter and second.loop.info[:2] == (2, False)
-    list(itertools.islice(second_rest, 10))
-    next(rest)
-    assert second.loop.info.is_reporter and not first.loop.info.is_reporter
+def reported(worker, steps):
+    """Yields for each step a list with its number if the worker should report it."""
+    for step in worker.each_step(steps):
+        yield [step] if worker.loop.should_report else []
+
+
+def take(reports, count=None):
+    return sum(itertools.islice(reports, count), [])
+
+
+def test_a_repeated_step_is_reported_once(client, name):
+    worker = Worker(client, name)
+    assert take(reported(worker, 5)) == list(range(5))
+    assert len(worker.seen) > 5 and not worker.loop.should_report
+
+
+@pytest.mark.parametrize("pause, successors_steps", [(3, False), (12, True)])
+def test_each_step_is_reported_once_although_the_reporter_pauses(
+    client, name, pause, successors_steps
+):
+    options = {"check_determinism": False, "checkpoint_every": 100}
+    first, second = (reported(Worker(client, name, **options), 30) for _ in range(2))
+    of_first, of_second = [], []
+    for _ in range(3):
+        of_first += take(first, 1)
+        of_second += take(second, 1)
+    of_second += take(second, pause)
+    of_first += take(first, pause)
+    for _ in range(30 - 3 - pause):
+        of_first += take(first, 1)
+        of_second += take(second, 1)
+    assert of_first + of_second == list(range(30))
+    assert bool(of_second) == successors_steps
+
+
+def test_a_worker_that_ends_after_the_reporter_does_not_report_its_steps_again(client, name):
+    options = {"check_determinism": False, "checkpoint_every": 100}
+    first, second = (reported(Worker(client, name, **options), 4) for _ in range(2))
+    steps = take(first, 1) + take(second, 1)
+    assert steps + take(first) + take(second) == list(range(4))
+
+
+def test_a_reporter_that_must_skip_steps_says_so(client, name, caplog, monkeypatch):
+    monkeypatch.setenv("GRADFOLD_MEAN_CACHE_MIB", "0")
+    first, second = (reported(Worker(client, name, check_determinism=False), 99) for _ in range(2))
+    assert take(first, 1) + take(second, 1) == [0]
+    take(second, 60)
+    assert take(first, 1) == []
+    assert "was to report step 1, but must skip" in caplog.text

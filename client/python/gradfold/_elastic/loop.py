@@ -34,6 +34,7 @@ _ROUNDINGS = {
     "coarse": lib.GF_ROUNDING_COARSE,
     "fine": lib.GF_ROUNDING_FINE,
 }
+_STEPS_BY_STATE = 2**64 - 1  # GF_STEPS_BY_STATE
 _SETTING_LENGTH = 50  # the server's error shows only the beginning of a longer value
 
 
@@ -77,10 +78,12 @@ class _Callbacks:
         self._state = state
         self._uncompared = uncompared
         self._has_loaded = False
+        self.count_steps: Callable[[int], int | None] = lambda _: None
         self._read_function = self._wrap("const void *(void *)", self._read)
         self.functions = {
             "get_state": self._wrap("bool(void *, gf_state *)", self._get_state),
             "set_state": self._wrap("bool(void *, const gf_state *)", self._set_state),
+            "count_steps": self._wrap("bool(void *, uint64_t, uint64_t *)", self._count_steps),
             "log": self._wrap("void(void *, bool, const char *)", self._log),
         }
 
@@ -143,6 +146,11 @@ class _Callbacks:
         self._has_loaded = True
         return True
 
+    def _count_steps(self, _: CData, step: int, steps: CData) -> bool:
+        if (count := self.count_steps(step)) is not None:
+            steps[0] = count
+        return True
+
     @staticmethod
     def _log(_: CData, is_warning: bool, line: CData) -> None:
         log_line(to_str(line), is_warning)
@@ -169,12 +177,9 @@ class LoopInfo(NamedTuple):
 
     Attributes:
         workers: The number of live workers, with this one.
-        is_reporter: True for one live worker at a time, which may write a log that the workers
-            share. The role passes on if that worker ends or falls behind.
     """
 
     workers: int
-    is_reporter: bool
 
 
 class _Gradient(NamedTuple):
@@ -527,6 +532,11 @@ class ElasticLoop:
                 lib.gf_loop_release(self._slot[0])
             raise
 
+    def _steps_by_state(self, count: Callable[[int], int | None]) -> Generator[int, None, None]:
+        """As `steps()`, with the function `count_steps` of gf_loop_args. None is no estimate."""
+        self._callbacks.count_steps = count
+        return self.steps(_STEPS_BY_STATE)
+
     def microbatches(self) -> Iterator[int]:
         """Yields the indices that this worker must compute and push, until the step has its mean.
 
@@ -695,16 +705,25 @@ class ElasticLoop:
 
     @property
     def info(self) -> LoopInfo:
-        """The number of workers, and whether this one should report."""
-        info = lib.gf_loop_get_info(self._handle())
-        return LoopInfo(info.workers, bool(info.is_reporter))
+        """The number of workers."""
+        return LoopInfo(lib.gf_loop_get_info(self._handle()).workers)
+
+    @property
+    def should_report(self) -> bool:
+        """True if this worker should log, evaluate or save for the current step.
+
+        Read it after the loop over `microbatches()`: before, and outside of a step, it is False.
+        Without a fault, it is True once for each step, on one worker, and also if the step is a
+        replay there. A worker that must skip such steps by loading a checkpoint logs a warning.
+        """
+        return bool(lib.gf_loop_get_info(self._handle()).should_report)
 
     @property
     def is_replay(self) -> bool:
         """True if a worker has gone beyond this step already, or if the step's mean is lost.
 
-        Do not log or save in such a step. For each step, at least one worker gets False, and
-        completes the lines after its update.
+        For each step, at least one worker gets False, and completes the lines after its update.
+        To run such lines on only one worker, use `should_report`.
         """
         return bool(lib.gf_loop_is_replay(self._handle()))
 

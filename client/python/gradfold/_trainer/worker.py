@@ -546,8 +546,8 @@ class Worker:
         )
 
     def _note_reporter(self, loop: ElasticLoop) -> None:
-        self._files.set_reporter(loop.info.is_reporter)
-        self._reporters.update(loop.info.is_reporter, self._job, self._progress.run_id)
+        self._files.set_reporter(loop.should_report)
+        self._reporters.update(loop.should_report, self._job, self._progress.run_id)
 
     def _run_outer_step(self, model: Any, current: outer_steps.OuterSteps) -> None:
         loop = self._loop
