@@ -7,12 +7,35 @@ step. If they ended first, the step would raise an error, and the worker would s
 import multiprocessing
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
 from _gradfold_startup import patches
+
+_FORK_SERVER = "from multiprocessing.forkserver import main"  # in the program of `python -c`
+_protected_targets: list[object] = []  # functions of processes that unblock SIGTERM themselves
+
+
+def _unblock_unless_loader(_: object) -> None:
+    if getattr(multiprocessing.current_process(), "_target", None) not in _protected_targets:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
+
+
+def protect_fork_server() -> None:
+    """Blocks SIGTERM if this process is a fork server, which ends by itself with its last client.
+
+    PyTorch's loaders end when their fork server does. Each child inherits the blocked signal, so a
+    loader is safe while it starts. Other children unblock it, because a pool ends them with it.
+    """
+    if sys.argv[:1] != ["-c"] or _FORK_SERVER not in sys.orig_argv[-len(sys.argv)]:
+        return
+    from multiprocessing import util
+
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    util.register_after_fork(_unblock_unless_loader, _unblock_unless_loader)
 
 
 def install(is_in_loop: Callable[[int], bool], dataloader: ModuleType) -> None:
@@ -47,7 +70,7 @@ def install(is_in_loop: Callable[[int], bool], dataloader: ModuleType) -> None:
     def start_loaders(iterator: Any, loader: Any) -> None:
         """A new process inherits the blocked signal, so it is safe before it sets its handlers."""
         context = loader.multiprocessing_context or multiprocessing
-        if context.get_start_method() != "fork":  # a fork server would pass the mask on to others
+        if context.get_start_method() != "fork":  # see protect_fork_server()
             start_original_loaders(iterator, loader)
             return
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
@@ -56,6 +79,7 @@ def install(is_in_loop: Callable[[int], bool], dataloader: ModuleType) -> None:
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
+    _protected_targets.append(getattr(dataloader._utils.worker, "_worker_loop", object()))
     set_original_handlers = patches.wrap(
         dataloader._utils.signal_handling, "_set_worker_signal_handlers", set_signal_handlers
     )

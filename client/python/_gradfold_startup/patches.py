@@ -300,6 +300,17 @@ DATA_LOADERS = Feature(
         *_in("torch.utils.data._utils.signal_handling", "_set_worker_signal_handlers"),
         *_in("torch.utils.data.dataloader:_MultiProcessingDataLoaderIter", "__init__"),
     ),
+    may_read=(
+        *_in("multiprocessing:Process()", "_target"),
+        *_in("torch.utils.data._utils.worker", "_worker_loop"),
+    ),
+)
+
+FABRIC_BACKWARD = Feature(
+    title="`Steps.backward()` with Lightning Fabric",
+    why="With mixed precision, Fabric refuses a backward pass that it has not started, because the "
+    "loss may lack its scale. `Steps` applies that scale, but cannot reach the `Fabric` object.",
+    may_replace=_in("lightning_fabric.wrappers", "_in_fabric_backward"),
 )
 
 
@@ -311,6 +322,7 @@ FEATURES = (
     LOCAL_STEPS,
     ELASTIC_TRAINER,
     DATA_LOADERS,
+    FABRIC_BACKWARD,
 )
 
 

@@ -210,6 +210,7 @@ def set_initial_seeds() -> None:
 @functools.cache  # once in a process
 def install() -> None:
     _create(Report.PYTHON.value)
+    loaders.protect_fork_server()
     after_import("transformers.trainer", _wrap_train)
     after_import("torch.utils.data.dataloader", functools.partial(loaders.install, _is_in_loop))
 

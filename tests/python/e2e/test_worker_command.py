@@ -236,6 +236,53 @@ def test_a_script_that_joins_no_job_is_named(monkeypatch, running, caplog):
     assert "has not joined the job yet" in caplog.text
 
 
+HANGS = """
+import os, sys, time, numpy, gradfold
+
+def new_loop():
+    return gradfold.ElasticLoop(None, "chat", {"w": numpy.zeros(1)}, numpy.zeros(1), 1)
+
+hanging = new_loop()
+del os.environ["GRADFOLD_WORKER_REPORTS"]  # the second loop stands for another machine
+new_loop().finish()
+while not os.path.exists(sys.argv[1]):
+    time.sleep(0.02)
+"""
+
+
+def test_a_worker_that_hangs_after_the_end_of_the_job_is_named(
+    monkeypatch, running, caplog, tmp_path
+):
+    monkeypatch.setattr(worker, "_RESULT_POLL_SECONDS", 0.05)
+    monkeypatch.setattr(worker, "_FOLLOWING_SECONDS", 0)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    monkeypatch.setenv("GRADFOLD_SERVER", running.unix)
+
+    def release_after_warning(_):
+        if "is still in its training loop" in caplog.text:
+            (tmp_path / "go").touch()
+
+    command = ["timeout", "120", sys.executable, "-c", HANGS, str(tmp_path / "go")]
+    with contextlib.closing(worker.Presence("chat", running.unix, None)) as presence:
+        worker._run_workers("chat", command, presence, release_after_warning)
+    assert caplog.text.count("is still in its training loop") == 1
+
+
+ENDS_A_CHILD = """
+import multiprocessing, time
+
+child = multiprocessing.get_context("forkserver").Process(target=time.sleep, args=[60])
+child.start()
+child.terminate()
+child.join()
+print("the child's status is", child.exitcode, flush=True)
+"""
+
+
+def test_sigterm_still_ends_other_children_of_a_fork_server(start):
+    assert start("python", "-c", ENDS_A_CHILD).wait_for(r"child's status is (\S+)\n")[1] == "-15"
+
+
 READS_WITH_LOADERS = """
 import os, sys, time
 import numpy, torch, gradfold
@@ -256,7 +303,9 @@ for step in loop.steps(10**6):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["fork", pytest.param("spawn", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize(
+    "method", ["fork", "forkserver", pytest.param("spawn", marks=pytest.mark.exhaustive)]
+)
 def test_a_sigterm_that_also_reaches_the_loaders_loses_no_step(start, tmp_path, method):
     words = "--checkpoint-every", "1000", "python", "-c", READS_WITH_LOADERS, method
     command = start(*words)

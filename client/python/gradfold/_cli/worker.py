@@ -23,6 +23,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -49,6 +50,8 @@ _STOP_SECONDS = 5.0  # time from SIGTERM to SIGKILL
 _LAST_STEP_SECONDS = 20.0  # most engines kill a task 30 s after SIGTERM
 _DELETION_SECONDS = 5.0  # time for the workers of a deleted job to end with their own message
 _JOINING_SECONDS = 50.0  # a worker that has joined no job by then is named in a warning
+_RESULT_POLL_SECONDS = 5.0
+_FOLLOWING_SECONDS = 20.0  # a worker that lacks the job's result for so long is named in a warning
 _OWN_TOKEN_TIME = "36500d"  # the token of the command's own workers must outlast any training
 _COUNT_GPUS = "import torch; print(torch.cuda.device_count() if torch.cuda.is_available() else 0)"
 
@@ -70,6 +73,11 @@ class Worker:
         if self.has_reported(Report.BEGUN) or self.has_reported(Report.LOOP_OPENED):
             return True
         return not self.has_reported(Report.PYTHON) and presence.has_result() is not None
+
+    def is_training(self) -> bool:
+        has_begun = self.has_reported(Report.BEGUN) or self.has_reported(Report.LOOP_OPENED)
+        has_result = self.has_reported(Report.FINISHED) or self.has_reported(Report.LOOP_FINISHED)
+        return self.process.returncode is None and has_begun and not has_result
 
     def failure(self, job: str, presence: Presence, is_oom_recent: bool) -> str | None:
         """Returns what has gone wrong in a worker that has ended, or None."""
@@ -361,6 +369,43 @@ def _warn_of_workers_without_job(workers: list[Worker], presence: Presence) -> N
             )
 
 
+@contextlib.contextmanager
+def _warning_of_hanging_workers(
+    job: str, workers: list[Worker], presence: Presence
+) -> Iterator[None]:
+    """A rented machine would idle for days. Its worker is not killed, as it may be evaluating."""
+    is_over = threading.Event()
+
+    def watch() -> None:
+        deadline = math.inf
+        unnamed = list(workers)
+        while not is_over.wait(_RESULT_POLL_SECONDS):
+            training = [worker for worker in unnamed if worker.is_training()]
+            if not training or not presence.has_result():
+                deadline = math.inf
+                continue
+            deadline = min(deadline, time.monotonic() + _FOLLOWING_SECONDS)
+            if time.monotonic() < deadline:
+                continue
+            for worker in training:
+                unnamed.remove(worker)
+                logger.warning(
+                    "warning: job '%s' has finished, but %s (process %d) is still in its training "
+                    "loop. Unless it is evaluating or saving, it hangs, for example in its data "
+                    "loader. The job's result is saved, so you can then end this command",
+                    job,
+                    worker.name,
+                    worker.process.pid,
+                )
+
+    # A question to a server that is down takes seconds, which must not delay the command.
+    threading.Thread(target=watch, daemon=True).start()
+    try:
+        yield
+    finally:
+        is_over.set()
+
+
 def _run_workers(
     job: str, command: list[str], presence: Presence, check: Callable[[list[Worker]], None]
 ) -> int:
@@ -371,7 +416,10 @@ def _run_workers(
     """
     has_result = False
     oom_kills = oom.OomKills()
-    with _started(job, command, presence) as workers:
+    with (
+        _started(job, command, presence) as workers,
+        _warning_of_hanging_workers(job, workers, presence),
+    ):
         running = list(workers)
         warning_time = time.monotonic() + _JOINING_SECONDS
         while running:
