@@ -35,15 +35,13 @@ def main() -> None:
     )
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 
-    steps = Steps(None, loader, model, accumulation=8, state={"optimizer": optimizer})
-    for step in steps.until(5 * steps.steps_in_epoch):
+    steps = Steps(model, loader, accumulation=8, state={"optimizer": optimizer})
+    for step in steps.until(epochs=5):
         for images, labels in steps.batches():  # only those of this worker
-            loss = nn.functional.cross_entropy(model(images), labels) / 8
-            loss.backward()
-            steps.report(loss)
+            steps.backward(nn.functional.cross_entropy(model(images), labels))
         optimizer.step()
-        if step % 10 == 0 and not steps.loop.is_replay:
-            print(f"step {step}: loss {steps.loop.loss():.4f}", flush=True)
+        if step % 10 == 0 and steps.should_report:
+            print(f"step {step}: loss {steps.loss:.4f}", flush=True)
     print(summary(model, test))
 
 

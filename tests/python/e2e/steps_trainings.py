@@ -93,7 +93,7 @@ def new_model(dropout=0.0):
 
 
 def loss_of(model, rows):
-    return (model(rows[:, 1:])[:, 0] - rows[:, 0]).square().mean() / ACCUMULATION
+    return (model(rows[:, 1:])[:, 0] - rows[:, 0]).square().mean()
 
 
 def hash_of(model):
@@ -113,12 +113,13 @@ def train(job, loader_name, result, dies_in=None, waits_in=None):
     torch.set_num_threads(1)
     model, optimizer = new_model(dropout=0.2)
     loader = LOADERS[loader_name]()
-    steps = Steps(job, loader, model, ACCUMULATION, {"optimizer": optimizer}, checkpoint_every=4)
-    for step in steps.until(21):
+    state = {"optimizer": optimizer}
+    steps = Steps(model, loader, ACCUMULATION, state, job=job, checkpoint_every=4)
+    for step in steps.until(epochs=4):
         for rows in steps.batches():
             if step == dies_in:
                 os.kill(os.getpid(), signal.SIGKILL)
-            loss_of(model, rows.mul_(2)).backward()  # a batch may be computed twice
+            steps.backward(loss_of(model, rows.mul_(2)))  # a batch may be computed twice
         optimizer.step()
         if step == waits_in:
             result.with_suffix(".waits").touch()

@@ -49,13 +49,13 @@ def new_steps(loader=None, **options):
     model, optimizer = new_model()
     loader = DataLoader(Rows(), 4) if loader is None else loader
     state = {"optimizer": optimizer}
-    return Steps(None, loader, model, ACCUMULATION, state, **options), model, optimizer
+    return Steps(model, loader, ACCUMULATION, state, **options), model, optimizer
 
 
 def train(steps, model, optimizer, count):
     for _ in steps.until(count):
         for rows in steps.batches():
-            loss_of(model, rows).backward()
+            steps.backward(loss_of(model, rows))
         optimizer.step()
 
 
@@ -70,20 +70,19 @@ def test_the_model_and_the_epochs_are_those_of_the_plain_loop(name):
         batches = list(loader)
         for first in range(0, len(batches), ACCUMULATION):
             losses = [loss_of(plain, rows) for rows in batches[first : first + ACCUMULATION]]
-            sum(losses).backward()
+            loss = sum(losses) / len(losses)
+            loss.backward()
             optimizer.step()
             optimizer.zero_grad()
             is_last = first + ACCUMULATION >= len(batches)
-            expected.append((epoch, is_last, pytest.approx(sum(losses).item(), rel=1e-4)))
+            expected.append((epoch, is_last, pytest.approx(loss.item(), rel=1e-4)))
 
     (steps, model, optimizer), seen = new_steps(loader), {}
-    for step in steps.until(len(expected)):
+    for step in steps.until(epochs=3):
         for rows in steps.batches():
-            loss = loss_of(model, rows)
-            loss.backward()
-            steps.report(loss)
+            steps.backward(loss_of(model, rows))
         optimizer.step()
-        seen[step] = steps.epoch, steps.ends_epoch, steps.loop.loss()
+        seen[step] = steps.epoch, steps.ends_epoch, steps.loss
     torch.testing.assert_close(model.state_dict(), plain.state_dict())
     assert list(seen.values()) == expected
 
@@ -113,10 +112,10 @@ def test_a_kill_and_a_join_within_an_epoch_change_no_bit(address, tmp_path, name
 @pytest.mark.parametrize("name", ["shuffled", "processes", "distributed sampler", "batch sampler"])
 def test_each_epoch_and_each_batch_has_new_random_numbers(name):
     (steps, model, optimizer), batches = new_steps(trainings.LOADERS[name]()), {}
-    for step in steps.until(2 * steps.steps_in_epoch):
+    for step in steps.until(epochs=2):
         for rows in steps.batches():
             batches[rows.numpy().tobytes()] = step, torch.cdist(rows, trainings.table()).argmin(1)
-            loss_of(model, rows).backward()
+            steps.backward(loss_of(model, rows))
         optimizer.step()
     assert len(batches) == 2 * math.ceil(trainings.ROWS / 4)
     first_rows = [
@@ -137,7 +136,7 @@ def test_without_processes_a_worker_loads_only_the_batches_that_it_computes():
 
 def test_gradients_get_the_layout_of_their_weights():
     model = nn.Conv2d(3, 4, 2).to(memory_format=torch.channels_last)
-    steps = Steps(None, DataLoader(torch.ones(4, 3, 2, 2)), model, 2, {}, check_determinism=False)
+    steps = Steps(model, DataLoader(torch.ones(4, 3, 2, 2)), 2, {}, check_determinism=False)
     for _ in steps.until(1):
         for images in steps.batches():
             model(images).sum().backward()
@@ -151,7 +150,7 @@ def test_a_joiner_gets_the_buffers_of_a_layer_with_activation_checkpointing():
     for _ in "first worker", "joiner":
         model, optimizer = new_model()
         model[1] = checkpoint_wrapper(model[1])
-        steps = Steps(None, DataLoader(Rows(), 4), model, ACCUMULATION, {"optimizer": optimizer})
+        steps = Steps(model, DataLoader(Rows(), 4), ACCUMULATION, {"optimizer": optimizer})
         train(steps, model, optimizer, count=3)
         means.append(model[1].running_mean)
     assert means[0].any() and torch.equal(*means)
@@ -161,12 +160,10 @@ def test_a_reported_metric_is_averaged_over_the_batches_of_a_step():
     steps, model, optimizer = new_steps(DataLoader(Rows(0), 4), metrics=True)
     for _ in steps.until(1):
         for rows in steps.batches():
-            loss = loss_of(model, rows)
-            loss.backward()
-            steps.report(loss, label=rows[:, 0].mean())
+            steps.backward(loss_of(model, rows), label=rows[:, 0].mean())
         optimizer.step()
         expected = trainings.table()[: 4 * ACCUMULATION, 0].mean().item()
-        assert steps.loop.metrics() == {"label": pytest.approx(expected, rel=1e-5)}
+        assert steps.metrics == {"label": pytest.approx(expected, rel=1e-5)}
 
 
 def test_a_batch_is_no_part_of_a_larger_storage():
@@ -174,7 +171,7 @@ def test_a_batch_is_no_part_of_a_larger_storage():
     for _ in steps.until(1):
         for rows in steps.batches():
             assert rows.untyped_storage().nbytes() == rows.nbytes
-            loss_of(model, rows).backward()
+            steps.backward(loss_of(model, rows))
         optimizer.step()
 
 
@@ -253,7 +250,7 @@ def test_a_mistake_in_the_loop_gets_an_error_with_its_remedy(place, mistake, mes
         for _ in steps.until(3):
             reach("before")
             for rows in steps.batches():
-                loss_of(model, rows).backward()
+                steps.backward(loss_of(model, rows))
                 reach("inside")
             optimizer.step()
             reach("after")
@@ -272,13 +269,13 @@ def test_weights_of_the_optimizer_outside_of_the_model_are_refused():
     model, _ = new_model()
     optimizer = torch.optim.SGD([*model.parameters(), nn.Parameter(torch.ones(()))])
     with pytest.raises(TypeError, match="ModuleList"):
-        Steps(None, DataLoader(Rows(), 4), model, 4, {"optimizer": optimizer})
+        Steps(model, DataLoader(Rows(), 4), 4, {"optimizer": optimizer})
 
 
 def test_a_buffer_that_each_batch_changes_is_refused():
     model = nn.utils.spectral_norm(nn.Linear(5, 3))
     optimizer = torch.optim.SGD(model.parameters())
-    steps = Steps(None, DataLoader(Rows(), 4), model, 4, {"optimizer": optimizer})
+    steps = Steps(model, DataLoader(Rows(), 4), 4, {"optimizer": optimizer})
     with pytest.raises(gradfold.InvalidArgument, match="has changed the state.*weight_[uv]"):
         train(steps, model, optimizer, count=2)
 
@@ -286,7 +283,7 @@ def test_a_buffer_that_each_batch_changes_is_refused():
 def test_a_loop_that_keeps_accumulate_is_told_so(accelerate):
     accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=ACCUMULATION)
     model, optimizer, loader = accelerator.prepare(*new_model(), DataLoader(Rows(), 4))
-    steps = Steps(None, loader, model, ACCUMULATION, {"optimizer": optimizer})
+    steps = Steps(model, loader, ACCUMULATION, {"optimizer": optimizer})
     with pytest.raises(RuntimeError, match=r"cannot use accelerator.accumulate\(\)"):
         for _ in steps.until(2):
             for rows in steps.batches():
@@ -301,7 +298,7 @@ def test_a_loop_that_keeps_accumulate_is_told_so(accelerate):
 def run_excerpt(text, **variables):
     """Returns the variables after an excerpt of the guide has trained a small model."""
     torch.manual_seed(0)
-    points = torch.randn(100, 20)
+    points = torch.randn(128, 20)  # Accelerate gives a short step a smaller gradient
     model = nn.Sequential(nn.Linear(20, 8), nn.ReLU(), nn.Linear(8, 2))
     optimizer = torch.optim.SGD(model.parameters(), 0.5, momentum=0.5)
     variables |= {

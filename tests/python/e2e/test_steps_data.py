@@ -33,7 +33,7 @@ def address(monkeypatch):
 
 
 def new_steps(job, loader, model):
-    return Steps(job, loader, model, ACCUMULATION, {}, check_determinism=False)
+    return Steps(model, loader, ACCUMULATION, {}, job=job, check_determinism=False)
 
 
 def train(job, loader, count, before=None, look=torch.Tensor.tolist):

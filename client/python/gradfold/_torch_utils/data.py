@@ -167,7 +167,7 @@ def _is_searched(value: Any) -> bool:
     return not any(is_instance(value, *name) for name in _NOT_SEARCHED_OF_TRANSFORMERS)
 
 
-def _held_objects(root: Any, kinds: type | tuple[type, ...]) -> Iterator[tuple[Any, Any]]:
+def held_objects(root: Any, kinds: type | tuple[type, ...]) -> Iterator[tuple[Any, Any]]:
     """Yields each object of those kinds that `root` leads to, after the object that holds it."""
     seen, queue = {id(root): root}, collections.deque([root])
     while queue:
@@ -184,7 +184,7 @@ def _held_objects(root: Any, kinds: type | tuple[type, ...]) -> Iterator[tuple[A
 
 def held_generators(root: Any) -> Iterator[tuple[Any, Any]]:
     """Yields each generator that `root` leads to, after the object that holds it."""
-    return _held_objects(root, _GENERATORS)
+    return held_objects(root, _GENERATORS)
 
 
 def state_key(generator: Any) -> bytes | float:
@@ -244,7 +244,7 @@ def _data_loaders_in(loader: Any) -> list[Any]:
     base = base_of(loader)
     if isinstance(base, DataLoader):
         return [base]
-    return [base_of(held) for _, held in _held_objects(base, DataLoader)]
+    return [base_of(held) for _, held in held_objects(base, DataLoader)]
 
 
 def _set_epoch(loader: Any, data_loaders: list[Any], epoch: int) -> None:

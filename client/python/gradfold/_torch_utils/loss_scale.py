@@ -1,0 +1,63 @@
+"""The GradScaler of a script with `Steps`, wherever its libraries keep it."""
+
+import contextlib
+import sys
+from typing import Any
+
+import torch
+
+from _gradfold_startup import patches
+from gradfold._torch_utils import data
+
+_FABRIC_MODULES = ("lightning.fabric.wrappers", "lightning_fabric.wrappers")
+
+
+class LossScale:
+    """Finds the scalers among the parts of a state, and those that these parts lead to.
+
+    The optimizers of Accelerate and Fabric hold one, and so does timm's NativeScaler.
+
+    Attributes:
+        hidden_scalers: Those that are no parts themselves, and must be added to the state.
+        is_enabled: The script scales its loss.
+    """
+
+    def __init__(self, parts: list[Any], device: torch.device) -> None:
+        held = [pair for part in parts for pair in data.held_objects([part], torch.amp.GradScaler)]
+        scalers = list(dict.fromkeys(scaler for _, scaler in held))
+        listed = {id(part) for part in parts}
+        self.hidden_scalers = [scaler for scaler in scalers if id(scaler) not in listed]
+        self._enabled = [scaler for scaler in scalers if scaler.is_enabled()]
+        self.is_enabled = bool(self._enabled)
+        for scaler in scalers:  # a scaler starts at its first loss, but a worker may get no batch
+            scaler.scale(torch.zeros((), device=device))
+        self._is_checked = False
+        self._before_update: dict[str, Any] | None = None  # the scaler's state, for the check
+
+    def backward(self, loss: torch.Tensor) -> None:
+        if len(self._enabled) > 1:
+            raise RuntimeError(
+                f"cannot scale the loss: `state` leads to {len(self._enabled)} GradScalers. Use "
+                "only one, or call scaler.scale(loss / accumulation).backward() yourself"
+            )
+        if self._enabled:
+            loss = self._enabled[0].scale(loss)
+        if self._enabled and not self._is_checked:
+            self._before_update = self._enabled[0].state_dict()
+        with contextlib.ExitStack() as stack:
+            for module in filter(None, map(sys.modules.get, _FABRIC_MODULES)):
+                stack.enter_context(patches.replaced(module, "_in_fabric_backward", True))
+            torch.autograd.backward(loss)
+
+    def check_update(self) -> None:
+        """Is called after each step. A scaler's update() changes its scale or its count."""
+        before, self._before_update = self._before_update, None
+        if before is None:
+            return
+        self._is_checked = True
+        if self._enabled[0].state_dict() == before:
+            raise RuntimeError(
+                "cannot continue: steps.backward() has scaled the loss with the GradScaler of "
+                "`state`, but the update has not used that scaler. Call scaler.step(optimizer) "
+                "and scaler.update() in place of optimizer.step()"
+            )
