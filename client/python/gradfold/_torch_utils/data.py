@@ -249,7 +249,7 @@ def _data_loaders_in(loader: Any) -> list[Any]:
 
 def _set_epoch(loader: Any, data_loaders: list[Any], epoch: int) -> None:
     """A DistributedSampler or a stream takes its order from the epoch."""
-    if is_of_fabric(loader):  # it calls the sampler's set_epoch() with this count
+    if is_of_fabric(loader):  # see findings/fabric_overrides_set_epoch.sh
         loader._num_iter_calls = epoch
     if hasattr(loader, "set_epoch"):
         loader.set_epoch(epoch)
