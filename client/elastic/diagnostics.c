@@ -43,6 +43,8 @@ static void log_divergence(struct loop_job *job, const gf_state *own, const gf_s
 static void log_unreported_steps(gf_loop *loop, uint64_t loaded_step)
 {
     const uint64_t step = loop->job.position.step;
+    if (loop->work.is_finish) /* the program wants no further steps */
+        return;
     if (loop->work.is_reporter && loop->work.number == step && loaded_step > step)
         loop_log(&loop->job, true,
                  "this worker was to report step %" PRIu64

@@ -341,11 +341,12 @@ class Steps:
             **metrics: Further numbers, such as `accuracy=0.9`, if Steps has got `metrics=True`.
 
         Raises:
-            RuntimeError: There is no current batch, or `state` has several GradScalers.
+            RuntimeError: There is no current batch, the loss is scaled already, or `state` has
+                several GradScalers.
         """
         self._record("backward", loss, metrics)
         self._has_divided = True
-        self._loss_scale.backward(loss / self._accumulation)
+        self._loss_scale.backward(loss, self._accumulation)
 
     def report(self, loss: torch.Tensor | float, **metrics: torch.Tensor | float) -> None:
         """Only records the loss, for a script that divides it and computes the gradients itself.
@@ -367,8 +368,9 @@ class Steps:
     def loss(self) -> float:
         """After `batches()`: the mean loss of the step's batches, from all workers.
 
-        It is NaN for a worker that has missed the step's sums. A checkpoint then replaces its
-        state, and `should_report` is False.
+        A batch without a loss counts as 0, as it does in the gradient. The mean is NaN for a worker
+        that has missed the step's sums. A checkpoint then replaces its state, and `should_report`
+        is False.
         """
         loss = self._outcome_for("loss").loss
         if loss is None:

@@ -54,6 +54,24 @@ class RowsWithLateGenerator(Rows):
         return self.generator.random()
 
 
+def two_parts_with_late_generators():
+    """A process that begins with the second part never creates the first one's generator."""
+    half = range(ROWS // 2)
+    return data.ConcatDataset([data.Subset(RowsWithLateGenerator(), half) for _ in range(2)])
+
+
+class RowsWithGeneratorOfClass(Rows):
+    generator = np.random.default_rng()
+
+    def noise(self):
+        return self.generator.random()
+
+
+class RowsWithLargeSum(Rows):
+    def noise(self):
+        return torch.rand(1 << 18).sum().item()
+
+
 def create_generator(process):
     data.get_worker_info().dataset.generator = np.random.default_rng(process)
 

@@ -1,9 +1,11 @@
 """What a worker of Steps loads, and that its batches do not depend on who loads them."""
 
+import functools
 import itertools
 import os
 import warnings
 
+import numpy as np
 import pytest
 
 torch = pytest.importorskip("torch")
@@ -66,6 +68,7 @@ def train_with_restart(make_loader, **options):
         (datasets.RowsWithLateGenerator, {}),
         (datasets.RowsWithLateGenerator, {"worker_init_fn": datasets.create_generator}),
         (datasets.RowsWithGlobalGenerator, {}),
+        (datasets.RowsWithGeneratorOfClass, {}),
         *(
             pytest.param(
                 datasets.RowsWithGlobalGenerator,
@@ -85,6 +88,33 @@ def test_the_batches_do_not_depend_on_the_loader_processes(dataset, options):
     assert train("with", loader, count) == expected
     noises = [noise for batches in expected.values() for rows in batches for _, noise in rows]
     assert len(set(noises)) == len(noises)
+
+
+def test_a_generator_that_appears_late_in_the_epoch_is_seeded():
+    def new_loader(processes):
+        return DataLoader(datasets.two_parts_with_late_generators(), BATCH, num_workers=processes)
+
+    expected = train("undisturbed", new_loader(0), EPOCH)
+    first = train("restarted", new_loader(2), EPOCH - 2)
+    assert first | train("restarted", new_loader(1), EPOCH) == expected
+
+
+def test_a_generator_that_the_script_replaces_in_each_step_is_seeded():
+    rows = datasets.RowsWithLateGenerator()
+
+    def replace(_):
+        rows.generator = np.random.default_rng()
+
+    expected = train("with", DataLoader(rows, BATCH, num_workers=1), 3, replace)
+    assert train("without", DataLoader(rows, BATCH), 3, replace) == expected
+
+
+def test_the_threads_of_the_program_do_not_change_its_batches(request):
+    request.addfinalizer(functools.partial(torch.set_num_threads, torch.get_num_threads()))
+    torch.set_num_threads(3)
+    expected = train("with", DataLoader(datasets.RowsWithLargeSum(), BATCH, num_workers=1), 2)
+    assert train("without", DataLoader(datasets.RowsWithLargeSum(), BATCH), 2) == expected
+    assert torch.get_num_threads() == 3
 
 
 @pytest.mark.parametrize(

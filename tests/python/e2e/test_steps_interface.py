@@ -182,6 +182,15 @@ def test_a_scaler_that_the_update_ignores_is_refused():
         list(worker.each_step(2))
 
 
+def test_a_loss_that_is_scaled_already_is_refused():
+    scaler = torch.amp.GradScaler("cpu")
+    worker = Worker(state={"scaler": scaler})
+    with pytest.raises(RuntimeError, match="cannot scale the loss twice"):
+        for _ in worker.steps.until(1):
+            for rows in worker.steps.batches():
+                worker.steps.backward(scaler.scale(loss_of(worker.model, rows)))
+
+
 def test_local_steps_are_refused():
     with pytest.raises(TypeError, match="LocalSteps"):
         Worker(local_steps=4)

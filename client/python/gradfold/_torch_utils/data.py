@@ -17,6 +17,7 @@ import copy
 import dataclasses
 import functools
 import itertools
+import operator
 import random
 import sysconfig
 import types
@@ -57,6 +58,8 @@ _NOT_SEARCHED_PACKAGES = (
 _SEARCHED_ITEMS = 200  # a longer container has rows of data
 _SCRIPT_SEED_MAX = 2**32  # of PyTorch; its default seed, and one from the system, are larger
 _END = object()
+
+Path = tuple[str | int, ...]  # the names and positions that lead from one object to another
 
 
 def seed_of(seed: int, *place: Any) -> int:
@@ -143,20 +146,26 @@ def _variables_of(function: types.FunctionType) -> Iterator[Any]:
             yield cell.cell_contents
 
 
-def _references(value: Any) -> Iterable[Any]:
+def _items_of(container: Any) -> list[Any]:
+    items = container.values() if isinstance(container, dict) else container
+    return list(itertools.islice(items, _SEARCHED_ITEMS))
+
+
+def _references(value: Any) -> Iterable[tuple[str | int, Any]]:
+    """Returns the values that `value` refers to, each after its name or its position."""
     if isinstance(value, (dict, list, tuple)):
-        items = value.values() if isinstance(value, dict) else value
-        return list(itertools.islice(items, _SEARCHED_ITEMS))
+        return enumerate(_items_of(value))
     if isinstance(value, types.FunctionType):
-        return _variables_of(value)
+        return enumerate(_variables_of(value))
     if isinstance(value, types.MethodType):
-        return value.__self__, value.__func__
+        return enumerate((value.__self__, value.__func__))
     if isinstance(value, functools.partial):
-        return value.func, value.args, value.keywords
+        return enumerate((value.func, value.args, value.keywords))
     if isinstance(value, type):
-        methods = [part for part in vars(value).values() if isinstance(part, types.FunctionType)]
-        return [*methods, *value.__bases__]
-    return [*getattr(value, "__dict__", {}).values(), type(value)]
+        kinds = (types.FunctionType, *_GENERATORS)
+        parts = [(name, part) for name, part in vars(value).items() if isinstance(part, kinds)]
+        return [*parts, *enumerate(value.__bases__)]
+    return [*getattr(value, "__dict__", {}).items(), ("__class__", type(value))]
 
 
 def _is_searched(value: Any) -> bool:
@@ -167,19 +176,50 @@ def _is_searched(value: Any) -> bool:
     return not any(is_instance(value, *name) for name in _NOT_SEARCHED_OF_TRANSFORMERS)
 
 
-def held_objects(root: Any, kinds: type | tuple[type, ...]) -> Iterator[tuple[Any, Any]]:
-    """Yields each object of those kinds that `root` leads to, after the object that holds it."""
-    seen, queue = {id(root): root}, collections.deque([root])
+def _search(root: Any, kinds: type | tuple[type, ...]) -> Iterator[tuple[Path, Any, Any]]:
+    """Yields the path, the holder and each object that `root` leads to. It stops at those kinds."""
+    seen = {id(root): root}
+    queue: collections.deque[tuple[Path, Any]] = collections.deque([((), root)])
     while queue:
-        holder = queue.popleft()
-        for value in _references(holder):
+        holder_path, holder = queue.popleft()
+        for name, value in _references(holder):
             if id(value) in seen or not _is_searched(value):
                 continue
             seen[id(value)] = value
-            if isinstance(value, kinds):
-                yield holder, value
-            else:
-                queue.append(value)
+            path = (*holder_path, name)
+            yield path, holder, value
+            if not isinstance(value, kinds):
+                queue.append((path, value))
+
+
+def held_objects(root: Any, kinds: type | tuple[type, ...]) -> Iterator[tuple[Any, Any]]:
+    """Yields each object of those kinds that `root` leads to, after the object that holds it."""
+    found = _search(root, kinds)
+    return ((holder, value) for _, holder, value in found if isinstance(value, kinds))
+
+
+class GeneratorSearch:
+    """The generators that `root` leads to, by their paths.
+
+    A search is too slow for each batch, so this also notes what the searched objects contained.
+    """
+
+    def __init__(self, root: Any) -> None:
+        self.generators: dict[Path, Any] = {}
+        self._contents: list[tuple[Any, list[Any]]] = []
+        for path, _, value in _search(root, _GENERATORS):
+            container = value if isinstance(value, (dict, list)) else getattr(value, "__dict__", 0)
+            if isinstance(value, _GENERATORS):
+                self.generators[path] = value
+            elif isinstance(container, (dict, list)):
+                self._contents.append((container, _items_of(container)))
+
+    def is_outdated(self) -> bool:
+        for container, earlier in self._contents:
+            items = _items_of(container)
+            if len(items) != len(earlier) or not all(map(operator.is_, items, earlier)):
+                return True
+        return False
 
 
 def held_generators(root: Any) -> Iterator[tuple[Any, Any]]:

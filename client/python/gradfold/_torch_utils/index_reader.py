@@ -6,6 +6,7 @@ random numbers follow from its place in the epoch, so it does not matter which p
 worker loads it. A wrong expectation of what the worker will compute costs only time.
 """
 
+import contextlib
 import copy
 import itertools
 import sys
@@ -21,12 +22,26 @@ from gradfold._torch_utils import data
 _OPTIONS = "num_workers", "pin_memory", "timeout", "multiprocessing_context", "prefetch_factor"
 
 # Generators, each with the `data.state_key()` that it had when it was first seen.
-_KnownGenerators = list[tuple[Any, bytes | float]]
+_KnownGenerators = dict[data.Path, tuple[Any, bytes | float]]
 
 
 class _Request(NamedTuple):
     number: int  # the batch's place in its epoch
     indices: Any
+
+
+@contextlib.contextmanager
+def _one_thread() -> Iterator[None]:
+    """A loader process has one thread, and a sum over several threads is rounded differently."""
+    threads = torch.get_num_threads()
+    if threads == 1:
+        yield
+        return
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(threads)
 
 
 class _SeededBatches:
@@ -38,7 +53,7 @@ class _SeededBatches:
         self._is_batched = loader.batch_sampler is not None
         self._seed = seed
         self.generators = generators
-        self._has_loaded = False
+        self._search: data.GeneratorSearch | None = None
 
     def start_process(self, process: int) -> None:
         """The script's code expects its own dataset in get_worker_info()."""
@@ -47,39 +62,41 @@ class _SeededBatches:
             self._start_process(process)
 
     def find_generators(self) -> bool:
-        """Returns True if there are new ones.
+        """Returns True if there is one in a new place.
 
         The process that loads must search. Only it has the generators that `worker_init_fn`
         creates, and under spawn it has its own global variables.
         """
-        keys = {id(generator): key for generator, key in self.generators}
-        held = [generator for _, generator in data.held_generators((self._dataset, self._collate))]
-        self.generators = [
-            (generator, keys[id(generator)] if id(generator) in keys else data.state_key(generator))
-            for generator in held
-        ]
-        return any(id(generator) not in keys for generator in held)
+        if self._search is not None and not self._search.is_outdated():
+            return False
+        earlier = self._search.generators if self._search else {}
+        self._search = data.GeneratorSearch((self._dataset, self._collate))
+        keys = {id(generator): key for generator, key in self.generators.values()}
+        self.generators = {
+            path: (held, keys[id(held)] if id(held) in keys else data.state_key(held))
+            for path, held in self._search.generators.items()
+        }
+        return any(path not in earlier for path in self.generators)
 
     def __getitem__(self, request: _Request | None) -> tuple[int, Any, float] | None:
         """Returns the batch's number, the batch, and the seconds that it took."""
         if request is None:
             return None
-        if self._has_loaded:
-            return self._load(request)
-        self._has_loaded = True
-        self.find_generators()
-        loaded = self._load(request)
-        # A dataset or a collator may create its generator only for its first batch.
-        has_new_generators = self.find_generators()
-        return self._load(request) if has_new_generators else loaded
+        self.find_generators()  # the script may have replaced a transform
+        with _one_thread():
+            loaded = self._load(request)
+            # A dataset or a collator may create a generator only when it needs one.
+            has_new_generators = self.find_generators()
+            return self._load(request) if has_new_generators else loaded
 
     def _load(self, request: _Request) -> tuple[int, Any, float]:
         start = time.monotonic()
+        # A seed follows from the path, because each process may have created different generators.
         # Equal generators stay equal, such as one for images and one for their masks.
-        groups: dict[bytes | float, int] = {}
-        for generator, key in self.generators:
-            group = groups.setdefault(key, len(groups))
-            data.set_seed(generator, data.seed_of(self._seed, request.number, "generator", group))
+        first_paths: dict[bytes | float, data.Path] = {}
+        for path, (generator, key) in self.generators.items():
+            first_path = first_paths.setdefault(key, path)
+            data.set_seed(generator, data.seed_of(self._seed, request.number, first_path))
         data.seed_all(data.seed_of(self._seed, request.number))
         if not self._is_batched:
             samples = self._dataset[request.indices]
@@ -100,7 +117,7 @@ class IndexReader(data.Reader):
 
     def __init__(self, loader: Any, *arguments: Any) -> None:
         self._base = data.base_of(loader)
-        batches = _SeededBatches(self._base, 0, [])
+        batches = _SeededBatches(self._base, 0, {})
         batches.find_generators()  # before any use, when equal generators are still equal
         self._batches = batches
         self._fetcher: Iterator[Any] | None = None  # None: the epoch has no processes yet

@@ -12,6 +12,18 @@ from gradfold._torch_utils import data
 _FABRIC_MODULES = ("lightning.fabric.wrappers", "lightning_fabric.wrappers")
 
 
+def _check_is_unscaled(loss: torch.Tensor, scale: float) -> None:
+    """The last operation of a scaled loss is the product with the scale, which autograd saves."""
+    if loss.grad_fn is None or loss.grad_fn.name() != "MulBackward0" or scale == 1:
+        return
+    factor = getattr(loss.grad_fn, "_saved_other", None)
+    if factor is not None and factor.numel() == 1 and factor.item() == scale:
+        raise RuntimeError(
+            "cannot scale the loss twice: steps.backward() applies the GradScaler itself, so "
+            "remove the call of scaler.scale()"
+        )
+
+
 class LossScale:
     """Finds the scalers among the parts of a state, and those that these parts lead to.
 
@@ -34,16 +46,18 @@ class LossScale:
         self._is_checked = False
         self._before_update: dict[str, Any] | None = None  # the scaler's state, for the check
 
-    def backward(self, loss: torch.Tensor) -> None:
+    def backward(self, loss: torch.Tensor, divisor: int) -> None:
         if len(self._enabled) > 1:
             raise RuntimeError(
                 f"cannot scale the loss: `state` leads to {len(self._enabled)} GradScalers. Use "
                 "only one, or call scaler.scale(loss / accumulation).backward() yourself"
             )
+        if self._enabled and not self._is_checked:
+            _check_is_unscaled(loss, self._enabled[0].get_scale())
+            self._before_update = self._enabled[0].state_dict()
+        loss = loss / divisor
         if self._enabled:
             loss = self._enabled[0].scale(loss)
-        if self._enabled and not self._is_checked:
-            self._before_update = self._enabled[0].state_dict()
         with contextlib.ExitStack() as stack:
             for module in filter(None, map(sys.modules.get, _FABRIC_MODULES)):
                 stack.enter_context(patches.replaced(module, "_in_fabric_backward", True))
