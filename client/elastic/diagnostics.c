@@ -36,7 +36,8 @@ static void log_divergence(struct loop_job *job, const gf_state *own, const gf_s
             is_rounding ? "The difference is only rounding, which is normal between different "
                           "processors or numbers of threads"
                         : "The difference is too large to be float32 rounding. Usual causes: the "
-                          "update uses something that is not in the state, or a device is faulty. "
+                          "update uses something that is not in the state, such as an evaluation "
+                          "with random data, or a device is faulty. "
                           "A small checkpoint_every repairs it sooner");
 }
 

@@ -157,8 +157,12 @@ double state_distance(const gf_state *a, const gf_state *b)
         enum dtype dtype = DTYPE_F32;
         const uint64_t elements = elements_to_compare(own, other, &dtype);
         const void *own_data, *other_data;
-        if (isinf(array_distance(own, other)))
+        const double distance = array_distance(own, other);
+        const bool is_integer = !dtype_is_float(dtype);
+        if (isinf(distance) || (is_integer && distance >= 0))
             return INFINITY;
+        if (is_integer) /* a large counter or checksum would hide all differences */
+            continue;
         if (!read_both(own, other, &own_data, &other_data))
             return INFINITY;
         for (uint64_t i = 0; i < elements; i++) {

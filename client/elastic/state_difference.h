@@ -16,8 +16,8 @@ bool state_difference(const gf_state *a, const gf_state *b, char text[static DIF
  * such states differ in the same arrays as their originals. */
 gf_code state_hash_arrays(struct packed_state *hashes, const gf_state *state, gf_error *error);
 
-/* The norm of the difference of all arrays, relative to the larger of their norms. Infinite: the
- * states have other arrays, or differ in something that is no finite number. */
+/* The norm of the difference of all floats, relative to the larger of their norms. Infinite: the
+ * states have other arrays, or differ in something that is no finite float. */
 double state_distance(const gf_state *a, const gf_state *b);
 
 /* The first array of `other` that has a NaN or an infinity where `own` has a finite value, or NULL. */

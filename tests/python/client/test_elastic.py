@@ -152,6 +152,29 @@ def test_divergence_is_logged_once_and_repaired(client, name, logged):
     assert logged("differs from the checkpoint") == 1
 
 
+@pytest.mark.parametrize(
+    "key, change, is_rounding", [("w", 1e-7, True), ("w", 1e-3, False), ("count", 1, False)]
+)
+def test_a_large_integer_does_not_make_a_divergence_look_like_rounding(
+    client, name, logged, key, change, is_rounding
+):
+    def each_step(drift):
+        state = {"w": np.ones(1), "count": np.array([1 << 40])}
+        options = {"checkpoint_every": 1, "check_determinism": False}
+        with gradfold.ElasticLoop(client, name, state, state["w"], 1, **options) as loop:
+            for step in loop.steps(4):
+                for index in loop.microbatches():
+                    loop.push(index, np.zeros(1))
+                loop.mean()
+                state[key] += drift
+                yield step
+
+    for _ in itertools.zip_longest(each_step(0), each_step(change)):
+        pass
+    assert logged("differs from the checkpoint") >= 1
+    assert logged("is only rounding") == is_rounding
+
+
 @pytest.mark.slow
 def test_a_worker_waits_for_its_server_and_says_so_once(tmp_path, logged):
     with server.Server("--state-dir", str(tmp_path)) as first:
