@@ -53,7 +53,7 @@ SERIES = {
 }
 ROUTINE = re.compile(
     "waiting for|has lost job|had lost job|cannot catch up|a server is excluded"
-    "|It resumes from step|gets no copy|without a checkpoint"
+    "|It resumes from step|gets no copy|without a checkpoint|was to report step"
     "|GRADFOLD_HOST_MEMORY allows|determinism check skips"  # a tiny limit makes the memory tight
 )
 # After lost disks, these lines tell that only a user can help.

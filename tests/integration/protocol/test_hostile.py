@@ -60,7 +60,7 @@ class SmallMemoryTest(ServerCase):
     def test_a_job_with_long_lists_is_refused(self):
         spec = self.spec([], world_size=65536, retain_rounds=32)
         reply = self.conn.call("create_job", spec=spec)
-        self.expect(reply, RESOURCE_EXHAUSTED, r"of 62914560 are free \(--memory\)")
+        self.expect(reply, RESOURCE_EXHAUSTED, r"of 62914560 are free \(GRADFOLDD_MEMORY\)")
         self.expect_alive()
 
 

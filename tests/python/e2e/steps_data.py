@@ -67,6 +67,18 @@ class RowsWithGeneratorOfClass(Rows):
         return self.generator.random()
 
 
+def rows_with_late_variable():
+    generator = None
+
+    class RowsWithVariable(Rows):
+        def noise(self):
+            nonlocal generator
+            generator = generator or np.random.default_rng()
+            return generator.random()
+
+    return RowsWithVariable()
+
+
 class RowsWithLargeSum(Rows):
     def noise(self):
         return torch.rand(1 << 18).sum().item()

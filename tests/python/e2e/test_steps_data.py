@@ -69,6 +69,7 @@ def train_with_restart(make_loader, **options):
         (datasets.RowsWithLateGenerator, {"worker_init_fn": datasets.create_generator}),
         (datasets.RowsWithGlobalGenerator, {}),
         (datasets.RowsWithGeneratorOfClass, {}),
+        (datasets.rows_with_late_variable, {}),
         *(
             pytest.param(
                 datasets.RowsWithGlobalGenerator,

@@ -202,22 +202,31 @@ class GeneratorSearch:
     """The generators that `root` leads to, by their paths.
 
     A search is too slow for each batch, so this also notes what the searched objects contained.
+    Global variables are not noted, and neither are rows of data, which are too many.
     """
 
     def __init__(self, root: Any) -> None:
         self.generators: dict[Path, Any] = {}
         self._contents: list[tuple[Any, list[Any]]] = []
-        for path, _, value in _search(root, _GENERATORS):
-            container = value if isinstance(value, (dict, list)) else getattr(value, "__dict__", 0)
+        ids_of_rows = set()
+        for path, holder, value in _search(root, _GENERATORS):
+            is_container = isinstance(value, (dict, list, tuple))
+            container = value if is_container else getattr(value, "__dict__", None)
             if isinstance(value, _GENERATORS):
                 self.generators[path] = value
+            elif id(holder) in ids_of_rows or (is_container and len(value) > _SEARCHED_ITEMS):
+                ids_of_rows.add(id(value))
             elif isinstance(container, (dict, list)):
                 self._contents.append((container, _items_of(container)))
 
     def is_outdated(self) -> bool:
+        """A changed counter or a cached tensor does not count, because it holds no generator."""
         for container, earlier in self._contents:
             items = _items_of(container)
-            if len(items) != len(earlier) or not all(map(operator.is_, items, earlier)):
+            if len(items) == len(earlier) and all(map(operator.is_, items, earlier)):
+                continue
+            changes = (new for new, old in itertools.zip_longest(items, earlier) if new is not old)
+            if any(new is not None and _is_searched(new) for new in changes):
                 return True
         return False
 

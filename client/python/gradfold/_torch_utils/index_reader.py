@@ -67,8 +67,6 @@ class _SeededBatches:
         The process that loads must search. Only it has the generators that `worker_init_fn`
         creates, and under spawn it has its own global variables.
         """
-        if self._search is not None and not self._search.is_outdated():
-            return False
         earlier = self._search.generators if self._search else {}
         self._search = data.GeneratorSearch((self._dataset, self._collate))
         keys = {id(generator): key for generator, key in self.generators.values()}
@@ -82,12 +80,19 @@ class _SeededBatches:
         """Returns the batch's number, the batch, and the seconds that it took."""
         if request is None:
             return None
-        self.find_generators()  # the script may have replaced a transform
+        is_first = self._search is None
+        if self._needs_search():  # the script may have replaced a transform
+            self.find_generators()
         with _one_thread():
             loaded = self._load(request)
             # A dataset or a collator may create a generator only when it needs one.
+            if not is_first and not self._needs_search():
+                return loaded
             has_new_generators = self.find_generators()
             return self._load(request) if has_new_generators else loaded
+
+    def _needs_search(self) -> bool:
+        return self._search is None or self._search.is_outdated()
 
     def _load(self, request: _Request) -> tuple[int, Any, float]:
         start = time.monotonic()
