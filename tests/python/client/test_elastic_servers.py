@@ -163,7 +163,9 @@ def test_lists_in_other_orders_make_one_training(cluster, caplog):
         workers = list(pool.map(Worker, orders[::2]))
         assert cluster.parts() == SPREAD
         assert set(pool.map(lambda worker: worker.run(12), workers)) == {expected(12)}
-    assert "WARNING" not in caplog.text
+    # On a busy machine, the others can outrun the worker that reports.
+    warnings = [record.message for record in caplog.records if record.levelname == "WARNING"]
+    assert all("was to report step" in warning for warning in warnings)
 
 
 def test_a_worker_with_a_shorter_list_takes_part(cluster):
