@@ -240,7 +240,7 @@ HANGS = """
 import os, sys, time, numpy, gradfold
 
 def new_loop():
-    return gradfold.ElasticLoop(None, "chat", {"w": numpy.zeros(1)}, numpy.zeros(1), 1)
+    return gradfold.ElasticLoop(None, "hangs", {"w": numpy.zeros(1)}, numpy.zeros(1), 1)
 
 hanging = new_loop()
 del os.environ["GRADFOLD_WORKER_REPORTS"]  # the second loop stands for another machine
@@ -263,8 +263,8 @@ def test_a_worker_that_hangs_after_the_end_of_the_job_is_named(
             (tmp_path / "go").touch()
 
     command = ["timeout", "120", sys.executable, "-c", HANGS, str(tmp_path / "go")]
-    with contextlib.closing(worker.Presence("chat", running.unix, None)) as presence:
-        worker._run_workers("chat", command, presence, release_after_warning)
+    with contextlib.closing(worker.Presence("hangs", running.unix, None)) as presence:
+        worker._run_workers("hangs", command, presence, release_after_warning)
     assert caplog.text.count("is still in its training loop") == 1
 
 
