@@ -19,7 +19,10 @@ def means_of(client, name, gradient, weights=WEIGHTS, steps=3, **options):
         for step in loop.steps(steps):
             for index in loop.microbatches():
                 loop.push(index, gradient(step, index), loss=0.7, weight=weights[index])
-            means[step] = loop.mean()
+            mean = loop.mean()
+            if loop.is_replay and loop.loss() is None:
+                continue  # the others have outrun this worker, and the step's mean is gone
+            means[step] = mean
             assert loop.loss() == 0.7
             state["count"] += 1
     return means
