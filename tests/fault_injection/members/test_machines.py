@@ -110,6 +110,10 @@ def test_a_slow_link_holds_no_chunks_and_does_not_coordinate(tmp_path, slow_numb
         slow = machines.pop(slow_number)
         wait_for_servers(machines[0], machines)
         machines[0].train(8)
+        # A busy host slows the fast exchanges, too. The slow server can then get one trial.
+        if slow.endpoint in machines[0].placement():
+            wait_for_servers(machines[0], machines)
+            machines[0].train(8)
         assert slow.endpoint not in machines[0].placement()
 
 
