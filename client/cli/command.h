@@ -69,7 +69,7 @@ bool command_means_own_servers(const struct command_line *line,
     }
 
 /* Reads the root token of a server that `gradfold worker` runs. server NULL: that of the other
- * servers of this user, or else of the service. Returns false if there is none, or if the environment names a token. Use it
- * after a server has refused a request. The token pins the key of that server, so it is never sent to any other
- * server. */
+ * servers of this user, or else of the service. Returns false if there is none, or if the
+ * environment names a token. Use it after a server has refused a request. The token pins the key of
+ * its own server, so it is never sent to any other server. */
 bool own_token_read(const struct running_server *server, char text[static TOKEN_TEXT_MAX]);

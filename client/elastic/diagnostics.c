@@ -158,7 +158,7 @@ static struct step_costs costs_of_last_step(const gf_loop *loop)
                                .computing_s = (double)lap_us[TIME_COMPUTING] / 1e6,
                                .exchange_s = (double)exchange_us / 1e6,
                                .update_s = (double)lap_us[TIME_UPDATE] / 1e6,
-                               .gradient_bytes = work->layout.offsets[work->layout.n_gradients],
+                               .gradient_bytes = layout_gradient_bytes(&work->layout),
                                .planned_steps = work->planned_steps,
                                .steps_done = work->steps_done,
                                .microbatches = work->microbatches,

@@ -26,7 +26,7 @@ static bool open_stream(gf_loop *loop, uint32_t weight)
     stream->only_samples = loop->comparison.is_active || is_discarded;
     if (stream->only_samples || (!is_compared_whole && step_takes_slices(&loop->work)))
         return true;
-    stream->gathered = malloc(layout->offsets[layout->n_gradients] + 1);
+    stream->gathered = malloc(layout_gradient_bytes(layout) + 1);
     stream->arrays = calloc(layout->n_gradients, sizeof *stream->arrays);
     if (stream->gathered == NULL || stream->arrays == NULL)
         return loop_fail_for_memory(&loop->job);

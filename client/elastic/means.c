@@ -44,7 +44,7 @@ static void aim_slices(struct means *means)
 static bool allocate_own_memory(struct loop_job *job, struct means *means)
 {
     if (means->own == NULL)
-        means->own = calloc(1, means->layout->offsets[means->layout->n_gradients] + 1);
+        means->own = calloc(1, layout_gradient_bytes(means->layout) + 1);
     if (means->own == NULL)
         return loop_fail_for_memory(job);
     return true;

@@ -298,7 +298,8 @@ static bool may_train_on_own_state(gf_member *member)
         return false;
     if (is_result_on_other_member(member) && !member->roster.own.has_result)
         return false;
-    /* A machine without a past of its own must not continue a state that its holder doubts. */
+    /* A member that has the job may be waiting for another one with a newer checkpoint. A machine
+     * that has never trained must not continue from the older checkpoint meanwhile. */
     const bool is_first = !has_join_command(member) && !does_holder_miss_member(member);
     /* The first machine begins the job. But with a given secret, this disk may replace a lost one,
      * whose address the other members still try. */

@@ -106,7 +106,7 @@ static bool choose_io_threads(struct loop_job *job, const struct layout *layout)
 {
     const char *text = getenv("GRADFOLD_IO_THREADS");
     if (text == NULL || text[0] == '\0') {
-        const bool is_large = layout->offsets[layout->n_gradients] >= IO_THREADS_BYTES_MIN;
+        const bool is_large = layout_gradient_bytes(layout) >= IO_THREADS_BYTES_MIN;
         job->n_io_threads = is_large ? USUAL_IO_THREADS : 0;
         return true;
     }

@@ -189,8 +189,8 @@ static bool fetch_checkpoint(gf_loop *loop, struct server_view *source, Gradfold
     if (is_loaded && is_forward(job, &loop->fetched.head, want)) {
         servers_set_target(job, job->servers->coordinator);
         diagnose_replacement(loop, own, want != WANT(RESUME));
-        if (!loop_has_failed(
-                loop)) /* the diagnosis reads the state, which fails on a broken device */
+        /* The diagnosis reads the state, which fails on a broken device. */
+        if (!loop_has_failed(loop))
             return true;
     }
     loop->fetched.head.exists = false;

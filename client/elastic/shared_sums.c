@@ -94,7 +94,7 @@ void shared_sums_prepare(struct loop_job *job, struct shared_sums *shared, struc
                          struct uploads *uploads)
 {
     const struct layout *layout = sum->layout;
-    if (layout->offsets[layout->n_gradients] < GRADIENT_BYTES_MIN)
+    if (layout_gradient_bytes(layout) < GRADIENT_BYTES_MIN)
         return;
     shared_sums_drop_forgotten(shared, sum, uploads);
     for (uint32_t chunk = 0; chunk < layout->n_chunks; chunk++) {

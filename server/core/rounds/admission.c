@@ -12,7 +12,8 @@
  *   - A small part gets accumulators in any case, so its workers can push a node many times.
  *   - An internal part begins with the sums of one round.
  *   - The mean gradients of an elastic job need S / 2 + 8 × E in place of S + 16 × E, and room for
- *     a few more chunks, which slow senders can hold. The room for its checkpoints comes with their lists: see core/elastic/checkpoint.h.
+ *     a few more chunks, which slow senders can hold. The room for its checkpoints comes with
+ *     their lists: see core/elastic/checkpoint.h.
  *   - The room for keys that clients put begins with the first put, and grows with them.
  *   - A part with error feedback also needs the residuals of two rounds. */
 #include "core/rounds/admission.h"
