@@ -23,6 +23,7 @@ from pages import pasted
 from server import wait_until
 
 import gradfold
+import gradfold.testing
 from gradfold._cli import job_directory, worker
 from gradfold._cli.errors import CommandError
 from gradfold._cli.record import Record
@@ -502,6 +503,112 @@ if __name__ == "__main__":
     assert len(set(re.findall(r"child .*", commands[0].output() + commands[1].output()))) == 4
 
 
+# -- The first worker prepares alone ---------------------------------------------------------------
+
+SHORT_LOOP = OWN_LOOP.replace("10**6", "3")
+C_WORKER = f"{BUILD}/bin/examples/worker {SUPPORT}/data/digits.csv"
+AWAIT = "await() { until test -e $1; do sleep 0.02; done; }; "
+
+
+class ThreeGpus:
+    """Runs a shell script as the workers of one command, in this process."""
+
+    def __init__(self, server, folder, job):
+        self._server, self.job = server, job
+        (folder / "loop.py").write_text(SHORT_LOOP.replace("chat", job), "utf-8")
+
+    def run(self, script, check=lambda running: None):
+        command = ["timeout", str(network.SECONDS), "sh", "-c", AWAIT + script]
+        with contextlib.closing(worker.Presence(self.job, self._server, None)) as presence:
+            return worker._run_workers(self.job, command, presence, check)
+
+
+@pytest.fixture
+def three_gpus(monkeypatch, tmp_path, caplog):
+    caplog.set_level("INFO", worker.__name__)
+    for name, value in network.environment(tmp_path).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2")
+    monkeypatch.setattr(worker, "_count_gpus", lambda: 3)
+    monkeypatch.setattr(worker, "_POLL_SECONDS", 0.02)
+    monkeypatch.chdir(tmp_path)
+    with gradfold.testing.server() as server:
+        monkeypatch.setenv("GRADFOLD_SERVER", server.address)
+        yield ThreeGpus(server.address, tmp_path, "c-digits")
+
+
+@pytest.mark.parametrize("job_exists", [False, True], ids=["new job", "joining machine"])
+@pytest.mark.parametrize(
+    "preparation, training",
+    [
+        ("touch preparing; await go", "python loop.py"),
+        ("python -c pass; touch preparing; await go", C_WORKER),
+        ("python in_train.py", "python loop.py"),
+    ],
+    ids=["shell before Python", "Python before C", "within train()"],
+)
+def test_the_others_start_together_when_the_first_worker_is_in_its_loop(
+    three_gpus, tmp_path, caplog, preparation, training, job_exists
+):
+    (tmp_path / "in_train.py").write_text(
+        """
+import os, time, gradfold
+from _gradfold_startup import worker_command
+
+worker_command.report_begin("c-digits")
+gradfold.connect()
+open("preparing", "w").close()
+while not os.path.exists("go"):
+    time.sleep(0.02)
+exec(open("loop.py").read())
+worker_command.report_finish()
+""",
+        "utf-8",
+    )
+    if job_exists:
+        subprocess.run(training.split(), check=True)
+    counts = []
+
+    def end_preparation_after_some_polls(running):
+        if (tmp_path / "preparing").exists():
+            counts.append(len(running))
+        if len(counts) == 5:
+            (tmp_path / "go").touch()
+
+    # The first worker lives until the others have started, and they wait for each other.
+    script = f"""touch started.$CUDA_VISIBLE_DEVICES
+        if test $CUDA_VISIBLE_DEVICES = 0; then {preparation}; {training}; fi
+        await started.1; await started.2"""
+    assert three_gpus.run(script, end_preparation_after_some_polls) == 0
+    assert counts[:5] == [1] * 5
+    assert "waiting until the worker on GPU 0 has reached its training loop" in caplog.text
+    assert "has ended with status" not in caplog.text
+
+
+@pytest.mark.parametrize("script", ["true", "exit 3", "kill -9 $$"])
+def test_no_other_worker_starts_if_the_first_ends_before_its_loop(three_gpus, caplog, script):
+    assert three_gpus.run(script) == 1
+    assert caplog.text.count("starting the worker") == 1
+    assert "the other workers were not started" in caplog.text
+
+
+def test_no_other_worker_starts_after_a_signal(three_gpus, tmp_path, caplog):
+    def interrupt(_):
+        if (tmp_path / "preparing").exists():
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        three_gpus.run("touch preparing; await never", interrupt)
+    assert caplog.text.count("starting the worker") == 1
+
+
+def test_the_others_finish_the_job_if_the_first_worker_fails_in_its_loop(three_gpus, tmp_path):
+    script = (tmp_path / "loop.py").read_text("utf-8").replace("time.sleep(0.02)", "1 / 0")
+    (tmp_path / "fails.py").write_text(script, "utf-8")
+    choice = "if test $CUDA_VISIBLE_DEVICES = 0; then python fails.py; else python loop.py; fi"
+    assert three_gpus.run(choice) == 0
+
+
 @pytest.mark.slow
 def test_each_visible_gpu_gets_a_worker_and_one_may_fail(start, running, tmp_path):
     variables = gpus.variables(tmp_path, gpus=2) | {"CUDA_VISIBLE_DEVICES": "1,0"}
@@ -540,7 +647,7 @@ def test_another_machine_finishes_an_unseeded_trainer_with_the_printed_join_comm
         second.execute(
             [*second.enter, "env", *line], second.folder, network.environment(second.folder)
         )
-        wait_until(second.workers, "the start of the second machine's worker")
+        second.wait_for("starting the worker")  # only then has the machine joined
         first.kill()
         assert second.status() == 0, second.output()
         weights = second.wait_for(r"weights \w+")[0]

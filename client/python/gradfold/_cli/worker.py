@@ -2,11 +2,14 @@
 
 1. Unless the user has named a server without --listen, it starts one: see worker_server.py. With
    --listen, it then waits until the machine may train: see member.py.
-2. It runs the user's command once for each GPU. In each Python of that command,
+2. It runs the user's command for the first GPU. In each Python of that command,
    _gradfold_startup/worker_command.py makes Trainer.train() elastic, and reports how far it came.
-3. It waits for the workers, and restarts none: the others take over the work of one that fails.
-4. At SIGTERM or Ctrl-C, the workers finish their step and leave. A second signal kills them.
-5. It ends what the workers have left behind. After SIGKILL of this command, the reaper does that.
+3. When that worker has reached its training loop, it runs the command for all other GPUs. A script
+   for one GPU may unpack its data unless the folder exists, so a second copy that started earlier
+   could define the job on half of the data.
+4. It waits for the workers, and restarts none: the others take over the work of one that fails.
+5. At SIGTERM or Ctrl-C, the workers finish their step and leave. A second signal kills them.
+6. It ends what the workers have left behind. After SIGKILL of this command, the reaper does that.
 
 The status is 0 if a worker has the result of the finished job, and has then ended with status 0.
 """
@@ -49,7 +52,7 @@ _POLL_SECONDS = 0.5
 _STOP_SECONDS = 5.0  # time from SIGTERM to SIGKILL
 _LAST_STEP_SECONDS = 20.0  # most engines kill a task 30 s after SIGTERM
 _DELETION_SECONDS = 5.0  # time for the workers of a deleted job to end with their own message
-_JOINING_SECONDS = 50.0  # a worker that has joined no job by then is named in a warning
+_JOINING_SECONDS = 50.0  # a first worker that has joined no job by then is named in a warning
 _RESULT_POLL_SECONDS = 5.0
 _FOLLOWING_SECONDS = 20.0  # a worker that lacks the job's result for so long is named in a warning
 _OWN_TOKEN_TIME = "36500d"  # the token of the command's own workers must outlast any training
@@ -68,11 +71,16 @@ class Worker:
     def has_reported(self, report: Report) -> bool:
         return os.path.exists(worker_command.report_path(self.reports, self.number, report))
 
-    def may_have_joined(self, presence: Presence) -> bool:
-        """Only Python reports. Of a program in C, the command sees just that the job exists."""
-        if self.has_reported(Report.BEGUN) or self.has_reported(Report.LOOP_OPENED):
+    def has_reached_loop(self, presence: Presence) -> bool:
+        """The call of train() is too early, because a Trainer may prepare its data after it."""
+        if self.has_reported(Report.LOOP_OPENED) or self.has_reported(Report.FINISHED):
             return True
-        return not self.has_reported(Report.PYTHON) and presence.has_result() is not None
+        # Of a program in C, the command sees just its client and the job. The job alone proves
+        # nothing: another machine may have begun it while a shell script here unpacks the data.
+        is_c_program = self.has_reported(Report.CLIENT) and not self.has_reported(Report.PYTHON)
+        if not is_c_program:
+            return False
+        return presence.has_result() is not None
 
     def is_training(self) -> bool:
         has_begun = self.has_reported(Report.BEGUN) or self.has_reported(Report.LOOP_OPENED)
@@ -104,7 +112,7 @@ class Worker:
             has_result = self.has_reported(Report.FINISHED)
         elif self.has_reported(Report.LOOP_OPENED):
             has_result = self.has_reported(Report.LOOP_FINISHED)
-        else:  # a program in C reports nothing
+        else:  # a program in C does not report its result
             has_result = presence.has_result()
         if has_result is None:
             return (
@@ -303,9 +311,10 @@ def _let_workers_leave(workers: list[Worker], mark: str, reports: str) -> None:
 
 
 @contextlib.contextmanager
-def _started(job: str, command: list[str], presence: Presence) -> Iterator[list[Worker]]:
-    """Starts the workers. No process of theirs outlives the block."""
-    places = _places()
+def _supervised(
+    job: str, command: list[str], count: int, presence: Presence
+) -> Iterator[Callable[[str, dict[str, str]], Worker]]:
+    """Yields a function that starts one of `count` workers. No process outlives the block."""
     site = os.path.join(os.path.dirname(_gradfold_startup.__file__), "site")
     workers: list[Worker] = []
     with (
@@ -326,22 +335,19 @@ def _started(job: str, command: list[str], presence: Presence) -> Iterator[list[
             "PYTHONPATH": os.pathsep.join(filter(None, [site, os.environ.get("PYTHONPATH")])),
             env.JOB: job,
             worker_command.DIRECTORY: reports,
-            worker_command.COUNT: str(len(places)),
+            worker_command.COUNT: str(count),
         }
+
+        def start(name: str, gpu: dict[str, str]) -> Worker:
+            logger.info("starting %s", name)
+            number = len(workers)
+            own_variables = {**variables, **gpu, worker_command.NUMBER: str(number)}
+            process = subprocess.Popen(command, env=own_variables, start_new_session=True)
+            workers.append(Worker(name, number, reports, process))
+            return workers[-1]
+
         try:
-            for number, (name, gpu) in enumerate(places.items()):
-                logger.info("starting %s", name)
-                process = subprocess.Popen(
-                    command,
-                    env={
-                        **variables,
-                        **gpu,
-                        worker_command.NUMBER: str(number),
-                    },
-                    start_new_session=True,
-                )
-                workers.append(Worker(name, number, reports, process))
-            yield workers
+            yield start
         except KeyboardInterrupt:
             presence.begin_to_leave()
             _let_workers_leave(workers, mark, reports)
@@ -357,29 +363,39 @@ def _started(job: str, command: list[str], presence: Presence) -> Iterator[list[
                 worker.process.wait()
 
 
-def _warn_of_workers_without_job(workers: list[Worker], presence: Presence) -> None:
+def _warn_if_without_job(first: Worker, presence: Presence, has_others: bool) -> None:
     """A script without a Trainer or a loop would train by itself for hours, on each machine."""
-    for worker in workers:
-        if not worker.may_have_joined(presence):
-            logger.warning(
-                "%s has not joined the job yet. That is normal if it is still loading its model or "
-                "data. But a script that uses neither transformers' Trainer, nor Steps, nor an "
-                "ElasticLoop trains without the other workers",
-                worker.name,
-            )
+    if first.has_reported(Report.BEGUN) or first.has_reached_loop(presence):
+        return
+    message = (
+        f"{first.name} has not joined the job yet. That is normal if it is still loading its model "
+        "or data. But a script that uses neither transformers' Trainer, nor Steps, nor an "
+        "ElasticLoop trains without the other workers"
+    )
+    if has_others:
+        message += (
+            ". This machine's other workers start only when it has reached its training loop, so "
+            "it must not wait for them"
+        )
+    logger.warning("%s", message)
 
 
 @contextlib.contextmanager
 def _warning_of_hanging_workers(
     job: str, workers: list[Worker], presence: Presence
 ) -> Iterator[None]:
-    """A rented machine would idle for days. Its worker is not killed, as it may be evaluating."""
+    """A rented machine would idle for days. Its worker is not killed, as it may be evaluating.
+
+    Args:
+        workers: The caller may add workers within the block.
+    """
     is_over = threading.Event()
 
     def watch() -> None:
         deadline = math.inf
-        unnamed = list(workers)
+        named: list[Worker] = []
         while not is_over.wait(_RESULT_POLL_SECONDS):
+            unnamed = [worker for worker in workers if worker not in named]
             training = [worker for worker in unnamed if worker.is_training()]
             if not training or not presence.has_result():
                 deadline = math.inf
@@ -388,7 +404,7 @@ def _warning_of_hanging_workers(
             if time.monotonic() < deadline:
                 continue
             for worker in training:
-                unnamed.remove(worker)
+                named.append(worker)
                 logger.warning(
                     "warning: job '%s' has finished, but %s (process %d) is still in its training "
                     "loop. Unless it is evaluating or saving, it hangs, for example in its data "
@@ -416,15 +432,26 @@ def _run_workers(
     """
     has_result = False
     oom_kills = oom.OomKills()
+    first_place, *waiting = _places().items()
+    workers: list[Worker] = []
     with (
-        _started(job, command, presence) as workers,
+        _supervised(job, command, 1 + len(waiting), presence) as start,
         _warning_of_hanging_workers(job, workers, presence),
     ):
-        running = list(workers)
+        first = start(*first_place)
+        workers.append(first)
+        if waiting:
+            logger.info(
+                "waiting until %s has reached its training loop, so that it prepares the script's "
+                "files alone. The other workers start then",
+                first.name,
+            )
+        running = [first]
         warning_time = time.monotonic() + _JOINING_SECONDS
         while running:
             if time.monotonic() > warning_time:
-                _warn_of_workers_without_job(running, presence)
+                if first in running:
+                    _warn_if_without_job(first, presence, bool(waiting))
                 warning_time = math.inf
             try:
                 check(running)
@@ -445,6 +472,17 @@ def _run_workers(
                     logger.error("%s %s", worker.name, failure)
                 else:
                     has_result = True
+            # This follows poll(), so a first worker that has just failed in its loop is replaced.
+            if waiting and first.has_reached_loop(presence):
+                others = [start(*place) for place in waiting]
+                workers += others
+                running += others
+                waiting = []
+    if waiting and not has_result:
+        logger.error(
+            "the other workers were not started, because %s has ended before its training loop",
+            first.name,
+        )
     if not has_result:
         return ExitStatus.FAILED
     logger.info("job '%s' has finished", job)
