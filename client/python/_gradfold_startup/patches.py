@@ -285,7 +285,8 @@ ELASTIC_TRAINER = Feature(
         *_in("trl:SFTTrainer()", "_metrics", TRL_TOKENS),
         *_in("trl:GRPOTrainer()", TRL_BATCH_COUNT, TRL_GENERATED, *TRL_METHODS),
         *_in("trl.experimental.orpo:ORPOTrainer()", "_stored_metrics"),
-        *_in("torch.nn:Module()", "_buffers", "_parameters", "_modules"),
+        *_in("torch.nn:Module()", "_buffers", "_parameters", "_modules", "_forward_pre_hooks"),
+        *_in("torch.nn.utils.prune:BasePruningMethod()", "_tensor_name"),
     ),
 )
 

@@ -18,6 +18,7 @@ from pages import pasted  # noqa: E402
 from server import SCALE, wait_until  # noqa: E402
 from steps_trainings import ACCUMULATION, Rows, Stream, loss_of, new_model  # noqa: E402
 from torch import nn  # noqa: E402
+from torch.nn.utils import prune  # noqa: E402
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn  # noqa: E402
 from torch.utils.data import DataLoader, TensorDataset  # noqa: E402
 
@@ -270,6 +271,28 @@ def test_weights_of_the_optimizer_outside_of_the_model_are_refused():
     optimizer = torch.optim.SGD([*model.parameters(), nn.Parameter(torch.ones(()))])
     with pytest.raises(TypeError, match="ModuleList"):
         Steps(model, DataLoader(Rows(), 4), 4, {"optimizer": optimizer})
+
+
+@pytest.mark.filterwarnings("ignore:.*weight_norm. is deprecated")
+@pytest.mark.parametrize(
+    "derive",
+    [
+        lambda layer: prune.l1_unstructured(layer, "weight", 0.5),
+        nn.utils.weight_norm,
+        nn.utils.parametrizations.weight_norm,
+    ],
+    ids=["pruning", "weight_norm", "parametrized weight_norm"],
+)
+def test_a_model_with_derived_weights_resumes_with_the_same_bits(derive):
+    def trained(job, count):
+        torch.manual_seed(0)
+        model = derive(nn.Linear(5, 3))
+        optimizer = torch.optim.SGD(model.parameters(), 0.05)
+        steps = Steps(model, DataLoader(Rows(), 4), 4, {"optimizer": optimizer}, job=job)
+        train(steps, model, optimizer, count)
+        return trainings.hash_of(model)
+
+    assert trained("resumed", 4) != trained("resumed", 8) == trained("calm", 8)
 
 
 def test_a_buffer_that_each_batch_changes_is_refused():

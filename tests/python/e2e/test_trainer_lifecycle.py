@@ -1,5 +1,6 @@
 """How the job of a Trainer begins, stops and resumes. The plain script is the oracle."""
 
+import re
 import types
 
 import pytest
@@ -186,3 +187,34 @@ def test_workers_may_differ_only_in_what_changes_no_result(run, name):
     assert "'model.head.bias'" in run(name, model={"head_seed": 1}, stop=leaving_at(4)).log
     local = {"logging_steps": 5, "per_device_eval_batch_size": 3, "dataloader_num_workers": 1}
     assert run(name, model={"scale": 1 + 2e-7}, **local).weights == close_to(run(None))
+
+
+@pytest.mark.parametrize("kind", scripts.DERIVED)
+def test_a_model_with_derived_weights_trains_and_resumes(run, name, kind):
+    options = {"arrays": [kind], "eval_strategy": "no", "optim": "sgd"}
+    run(name, stop=leaving_at(5), **options)
+    assert run(name, **options).weights == close_to(run(None, **options))
+
+
+@pytest.mark.parametrize("kind", scripts.WITH_HISTORY)
+def test_an_array_that_depends_on_earlier_batches_is_refused(run, name, kind):
+    if "spectral_norm" in kind:
+        run(name, arrays=[kind], refused="cannot make this Trainer an elastic worker")
+    else:
+        run(name, arrays=[kind, "pruning"], refused="its steps change 'trainer.model.array'")
+
+
+def test_a_worker_without_the_given_checkpoint_downloads_the_state_once(run, running, name):
+    def sent_bytes():
+        return float(
+            re.search(r"(?m)^gradfoldd_sent_bytes_total (.+)", running.http("/metrics"))[1]
+        )
+
+    def downloaded_bytes(**options):
+        before = sent_bytes()
+        run(name, model={"width": 20_000}, **options)
+        return sent_bytes() - before
+
+    run(name, model={"width": 20_000})
+    usual = downloaded_bytes()
+    assert usual > 10**6 and downloaded_bytes(resume="missing/checkpoint-2") < 1.5 * usual

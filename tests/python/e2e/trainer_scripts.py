@@ -9,6 +9,7 @@ import datasets
 import numpy as np
 import torch
 import transformers
+from torch.nn.utils import parametrizations, prune
 
 import gradfold.transformers
 
@@ -18,15 +19,15 @@ NOISE = np.random.default_rng()
 
 
 class Model(torch.nn.Module):
-    def __init__(self, seed=0, head_seed=0, scale=1.0):
+    def __init__(self, seed=0, head_seed=0, scale=1.0, width=16):
         super().__init__()
         torch.manual_seed(seed)
-        self.frozen, self.body = torch.nn.Linear(4, 4), torch.nn.Linear(4, 16)
+        self.frozen, self.body = torch.nn.Linear(4, 4), torch.nn.Linear(4, width)
         torch.manual_seed(0)
         self.frozen.reset_parameters()
         self.frozen.requires_grad_(False).weight.mul_(scale)
         torch.manual_seed(head_seed)
-        self.head = torch.nn.Linear(16, 1)
+        self.head = torch.nn.Linear(width, 1)
 
     def forward(self, x, labels):
         return {"loss": (self.head(self.body(self.frozen(x)).tanh()) - labels).square().mean()}
@@ -66,6 +67,64 @@ DATA = {
     "stream": lambda: _stream(0),
     "unseeded stream": lambda: _stream(None),
     "counter": lambda: Rows(itertools.count().__next__),
+}
+
+
+def _prune(model):
+    prune.l1_unstructured(model.body, "weight", 0.5)
+
+
+def _prune_rare_layer(model):
+    """The first batch skips the layer, as it may skip an expert."""
+    model.rare = torch.nn.Linear(4, 4)
+    prune.l1_unstructured(model.rare, "weight", 0.5)
+
+    def call_after_first_update(_, inputs):
+        if not torch.equal(model.head.bias, first_bias):
+            return inputs[0] + model.rare(inputs[0])
+
+    first_bias = model.head.bias.detach().clone()
+    model.body.register_forward_pre_hook(call_after_first_update)
+
+
+def _with_array(write, reads_first=False, is_read=True):
+    """Each forward pass calls write(model), which sets `model.array`, and adds that array."""
+
+    def change(model):
+        def add_array(_, __, output):
+            before = model.array.clone()
+            write(model)
+            return output + (before if reads_first else model.array) if is_read else None
+
+        model.array = model.body.bias.detach().clone()
+        model.norm = torch.nn.BatchNorm1d(16)
+        model.body.register_forward_hook(add_array)
+        model.body.register_forward_hook(lambda _, __, output: output + model.norm(output) / 8)
+
+    return change
+
+
+def _assign(function):
+    return lambda model: setattr(model, "array", function(model.array, model.body.bias.detach()))
+
+
+DERIVED = {
+    "pruning": _prune,
+    "pruning of a rare layer": _prune_rare_layer,
+    "weight_norm": lambda model: torch.nn.utils.weight_norm(model.body),
+    "parametrized weight_norm": lambda model: parametrizations.weight_norm(model.body),
+    "a new array": _with_array(_assign(lambda _, bias: bias.clone())),
+    "an array in place": _with_array(lambda model: model.array.data.copy_(model.body.bias)),
+    "a view": _with_array(_assign(lambda _, bias: bias[:])),
+}
+WITH_HISTORY = {
+    "an average": _with_array(_assign(lambda old, bias: (old + bias) / 2)),
+    "a rounded average": _with_array(_assign(lambda old, bias: 0.9 * old + 0.1 * bias)),
+    "an average in place": _with_array(lambda model: model.array.lerp_(model.body.bias.data, 0.1)),
+    "an unread average": _with_array(_assign(lambda old, bias: (old + bias) / 2), is_read=False),
+    "the last batch's copy": _with_array(_assign(lambda _, bias: bias.clone()), reads_first=True),
+    "spectral_norm": lambda model: torch.nn.utils.spectral_norm(model.body),
+    "parametrized spectral_norm": lambda model: parametrizations.spectral_norm(model.body),
 }
 
 
@@ -141,8 +200,11 @@ def _train(job, data="plain", model=None, stop=None, resume=None, interrupts_at=
     usual |= {"learning_rate": 0.03, "eval_strategy": "steps", "eval_steps": 2, "logging_steps": 1}
     usual |= {"output_dir": "out", "save_strategy": "no", "report_to": [], "use_cpu": True}
     rows, watch = DATA[data](), _Watch(interrupts_at)
+    model = Model(**model or {})
+    for name in changes.pop("arrays", ()):
+        (DERIVED | WITH_HISTORY)[name](model)
     trainer = transformers.Trainer(
-        Model(**model or {}),
+        model,
         transformers.TrainingArguments(disable_tqdm=True, **usual | changes),
         train_dataset=rows,
         eval_dataset=Rows(rows.noise) if isinstance(rows, Rows) else Rows(),
@@ -155,7 +217,7 @@ def _train(job, data="plain", model=None, stop=None, resume=None, interrupts_at=
         trainer.train(resume)
     except KeyboardInterrupt:
         trainer.train()
-    weights = torch.nn.utils.parameters_to_vector(trainer.model.parameters()).tolist()
+    weights = torch.cat([value.flatten() for value in model.state_dict().values()]).tolist()
     return {"weights": weights, "reads": getattr(rows, "reads", 0), "events": events, **vars(watch)}
 
 

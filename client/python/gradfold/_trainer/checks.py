@@ -5,10 +5,11 @@ an update may change nothing else. Two general checks find most that breaks thes
 
 1. `check_determinism()` computes the batches 0, 0, 1 and 0. Batch 0 must give one result.
 2. `OutsideArrays` watches each array of floats that can be reached from the Trainer, and is not in
-   the state. No step may change one.
+   the state. No step may change one, unless each batch derives it anew, as with pruning.
 """
 
 import collections
+import contextlib
 import math
 import types
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -16,9 +17,12 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.nn.utils.prune import BasePruningMethod
+from torch.nn.utils.spectral_norm import SpectralNorm
+from torch.nn.utils.weight_norm import WeightNorm
 
 from _gradfold_startup import patches
-from gradfold._torch_utils.samples import sample_of
+from gradfold._torch_utils.samples import is_close, sample_of
 from gradfold._trainer import settings
 
 Path = tuple[Any, ...]  # names of attributes, and lists with the key of an item
@@ -186,12 +190,51 @@ def _path_text(path: Path) -> str:
     return ".".join(str(part) for part in parts if part not in ("_parameters", "_buffers"))
 
 
+def _is_derived_by_pytorch(owner: Any, name: Any) -> bool:
+    """True for the weight of a layer that is pruned or normalized by one of PyTorch's hooks.
+
+    A trial cannot show that if its batch skips the layer, as with experts or LayerDrop.
+    """
+    if not isinstance(owner, torch.nn.Module):
+        return False
+    return any(
+        (isinstance(hook, BasePruningMethod) and hook._tensor_name == name)
+        or (isinstance(hook, (SpectralNorm, WeightNorm)) and hook.name == name)
+        for hook in owner._forward_pre_hooks.values()
+    )
+
+
+def _memory_of(value: Any) -> int | None:
+    """Returns a number that a tensor shares with its views."""
+    is_plain = isinstance(value, torch.Tensor) and type(value.data) is torch.Tensor
+    return value.untyped_storage().data_ptr() if is_plain and not value.is_sparse else None
+
+
+@contextlib.contextmanager
+def _filled_with_nan(arrays: Iterable[Any]) -> Iterator[None]:
+    tensors = [torch.as_tensor(array).data for array in arrays]
+    copies = [tensor.to("cpu", copy=True) for tensor in tensors]
+    try:
+        for tensor in tensors:
+            tensor.fill_(math.nan)
+        yield
+    finally:
+        for tensor, copy in zip(tensors, copies):
+            tensor.copy_(copy)
+
+
+def _norms(result: Sequence[Any]) -> list[Any]:
+    """Shrinks a loss and its gradients, because two sets of gradients may not fit on the GPU."""
+    return [None if value is None else value.to_dense().float().norm() for value in result]
+
+
 class OutsideArrays:
     """Check 2. `state` returns the objects that the workers share."""
 
     def __init__(self, trainer: Any, state: Callable[[], Iterable[Any]]) -> None:
         self._trainer, self._state = trainer, state
         self._scratch: set[Path] = set()  # attributes that each batch writes anew
+        self._derived: set[Path] = set()  # arrays that follow from the state
         self._samples = self._take_samples()
 
     def _take_samples(self) -> dict[Path, tuple[Any, ...]]:
@@ -207,30 +250,66 @@ class OutsideArrays:
             and before[path][0] == shape
             and before[path][1] != elements
             and _owner(path) not in self._scratch
+            and path not in self._derived
         ]
+
+    def _saved_with_model(self, paths: list[Path]) -> list[Path]:
+        names = {f"model.{name}" for name in self._trainer.model.state_dict()}
+        return [path for path in paths if _path_text(path) in names]
+
+    def _with_history(self, paths: list[Path], compute: Callable[[], list[Any]]) -> list[Path]:
+        """Returns those of the changed arrays that may depend on earlier steps.
+
+        That a batch writes an array proves nothing, because it may update a moving average. So a
+        batch begins with NaN in the arrays. It must replace each NaN, and give its usual result.
+        """
+        objects = dict(reachable(self._trainer, self._state()))
+        shared = set(map(_memory_of, self._state())) - {None}
+        paths = [path for path in paths if _memory_of(objects[path]) not in shared]
+        if saved := self._saved_with_model(paths):  # the workers would save different models
+            return saved
+        paths = [path for path in paths if not _is_derived_by_pytorch(objects[path[:-1]], path[-1])]
+        if not paths:
+            return []
+        try:
+            with _filled_with_nan(objects[path] for path in paths):
+                result = _norms(compute())
+                objects = dict(reachable(self._trainer, self._state()))
+                kept = [path for path in paths if torch.as_tensor(objects[path]).isnan().any()]
+        except Exception:  # the script has noticed a NaN, or an array is read-only
+            return paths
+        if kept:
+            return kept
+        is_usual = distance_of(_norms(compute()), result) <= rounding_of(self._trainer)
+        return [] if is_usual else paths
 
     def check_batches(self) -> None:
         """Call it after the determinism check has shown that scratch memory changes no result."""
         before = self._samples
-        changed = self._changed()
-        weights = {f"model.{name}" for name in self._trainer.model.state_dict()}
-        for path in changed:
-            if _path_text(path) in weights:
-                raise refusal(
-                    f"each batch changes 'trainer.{_path_text(path)}', which is not a trained "
-                    f"weight. Each worker would have different values. {USE_TORCHRUN}"
-                )
+        for path in self._saved_with_model(self._changed()):
+            raise refusal(
+                f"each batch changes 'trainer.{_path_text(path)}', which is not a trained "
+                f"weight. Each worker would have different values. {USE_TORCHRUN}"
+            )
+        # Before the first update, a moving average of the weights changes only by rounding.
         self._scratch = {
-            _owner(path) for path, sample in self._samples.items() if before.get(path) != sample
+            _owner(path)
+            for path, sample in self._samples.items()
+            if path not in before or not is_close(before[path], sample, _ROUNDING)
         }
 
-    def check_steps(self) -> None:
-        for path in self._changed():
+    def check_steps(self, compute: Callable[[], list[Any]]) -> None:
+        """`compute` returns the loss and the gradients of one batch, and changes no state."""
+        changed = self._changed()
+        if not changed:
+            return
+        for path in self._with_history(changed, compute):
             raise refusal(
                 f"its steps change 'trainer.{_path_text(path)}', which is not a trained weight, "
                 "such as a moving average. A worker that joins would not have that value. "
                 f"{USE_TORCHRUN}"
             )
+        self._derived.update(changed)
 
     def accept_changes(self) -> None:
         """For what an evaluation has left, such as its predictions."""

@@ -192,6 +192,18 @@ class Worker:
                 f"momentum and its number of calls. {checks.USE_TORCHRUN}"
             )
         self._outside.check_batches()
+        # The first unit reads only the first batch, so the others need not stay in memory.
+        batches = [batches[0]] * len(batches)
+
+        def try_batch() -> list[Any]:
+            self._microbatches.batch_norm.begin_step()
+            try:
+                return compute(0)
+            finally:
+                self._take_gradients()
+                self._microbatches.batch_norm.take_change()
+
+        self._try_batch = try_batch
 
     def _init_training_state(self, *args: Any, **kwargs: Any) -> tuple[int, int]:
         """A new job begins where the Trainer would resume. An existing one may be further back."""
@@ -338,7 +350,7 @@ class Worker:
         if self._has_evaluated or self._is_lost:
             self._outside.accept_changes()
         else:
-            self._outside.check_steps()
+            self._outside.check_steps(self._try_batch)
         self._has_evaluated = False
 
     def _small_state(self) -> list[Any]:
@@ -700,7 +712,13 @@ class Worker:
     # -- Ending the job ----------------------------------------------------------------------------
 
     def _load_best_model(self) -> None:
-        """The model has these weights already."""
+        """The model has these weights already, and this worker may lack their files."""
+
+    def _tell_model_card(self) -> None:
+        """Does what the `_load_best_model()` of sentence-transformers does besides loading."""
+        card: Any = getattr(self._trainer.model, "model_card_data", None)
+        if self._progress.best_step is not None and hasattr(card, "set_best_model_step"):
+            card.set_best_model_step(self._progress.best_step)
 
     def _take_best_weights(self) -> None:
         if self._progress.best_step is not None:
@@ -744,6 +762,7 @@ class Worker:
             loop.finish()
             self.has_finished = True
         self._take_best_weights()  # the result may be a checkpoint of a worker that had not stopped
+        self._tell_model_card()
         self._leave()
         self._explain_end()
         self._files.end(self.has_finished)
