@@ -39,7 +39,7 @@ static const struct command commands[] = {
      "Writes the newest checkpoint of an elastic job to a safetensors file, and\n"
      "records its step in the metadata. FILE may be a URL, such as\n"
      "s3://bucket/model.safetensors. With --subtree KEY, the tensor names in the file\n"
-     "omit the prefix KEY, which is the form that from_pretrained() expects.\n"
+     "omit the prefix KEY, which is the form that load_state_dict() expects.\n"
      "`gradfoldctl import` needs a file that was written without --subtree.",
      RUN(export)},
     {"import", "create an elastic job from an exported checkpoint", "JOB FILE", "JOB", 2,

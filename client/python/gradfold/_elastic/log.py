@@ -8,9 +8,12 @@ logger.setLevel(logging.INFO)  # the loop logs little, and the user needs each l
 
 
 def log_line(line: str, is_warning: bool = False) -> None:
-    """Writes to the program's log, or to standard error if it has none."""
+    """Writes to the program's log, or to standard error if it has none.
+
+    The text names its source and its level, because the program's format may show neither.
+    """
+    text = f"gradfold: warning: {line}" if is_warning else f"gradfold: {line}"
     if logger.hasHandlers():
-        logger.log(logging.WARNING if is_warning else logging.INFO, "%s", line)
+        logger.log(logging.WARNING if is_warning else logging.INFO, "%s", text)
     else:
-        prefix = "gradfold: warning:" if is_warning else "gradfold:"
-        print(prefix, line, file=sys.stderr, flush=True)
+        print(text, file=sys.stderr, flush=True)

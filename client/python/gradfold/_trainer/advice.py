@@ -17,7 +17,12 @@ _ONLY_LARGER_STEP = (
     "More workers can therefore speed up this script only with a larger step, which changes the "
     "training: raise gradient_accumulation_steps in a new job"
 )
-_UNKNOWN = "No trial could show that smaller batches keep the gradient"
+_BOTH_WAYS = (
+    "More workers need a higher gradient_accumulation_steps in a new job. That changes the "
+    "training, unless you divide the batch size by the same factor and your loss treats each row "
+    "independently"
+)
+_UNKNOWN = f"No trial could show whether smaller batches keep the gradient. {_BOTH_WAYS}"
 
 
 @contextlib.contextmanager
@@ -63,10 +68,10 @@ def _objection_to_smaller_batches(trainer: Any, batch: Any, size: int, trial: Tr
             if checks.distance_of(whole, trial([batch], 1)) > rounding:  # random numbers
                 return _UNKNOWN
     except Exception as error:  # advice must not end the training
-        return f"A trial with smaller batches has raised {type(error).__name__}"
+        return f"A trial with smaller batches has raised {type(error).__name__}. {_BOTH_WAYS}"
     return (
         f"In a trial, smaller batches changed the loss or the gradient by {distance:.2g} times its "
-        "size"
+        f"size. {_ONLY_LARGER_STEP}"
     )
 
 
@@ -78,7 +83,7 @@ def _for_batches(trainer: Any, workers: int, batch: Any, trial: Trial) -> str:
     if step_rows < workers:
         return f"A step has fewer rows than workers. {_ONLY_LARGER_STEP}"
     if objection := _objection_to_smaller_batches(trainer, batch, size, trial):
-        return f"{objection}. {_ONLY_LARGER_STEP}"
+        return objection
     return (
         f"Set per_device_train_batch_size={size} and gradient_accumulation_steps="
         f"{step_rows // size} in a new job. In a trial with one batch, that kept the gradient the "
