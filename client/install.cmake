@@ -9,6 +9,8 @@ install(TARGETS gradfold_shared gradfold_static
     ARCHIVE DESTINATION ${CMAKE_INSTALL_LIBDIR} COMPONENT development)
 install(DIRECTORY include/gradfold DESTINATION ${CMAKE_INSTALL_INCLUDEDIR} COMPONENT development
     FILES_MATCHING PATTERN "*.h" PATTERN member.h EXCLUDE) # only `gradfold worker` uses that header
+# Clients in other languages need the server and its schema, but not the C library.
+install(FILES proto/gradfold.proto DESTINATION ${CMAKE_INSTALL_DATADIR}/gradfold COMPONENT gradfoldd)
 install(FILES LICENSE DESTINATION ${CMAKE_INSTALL_DOCDIR} COMPONENT unpackaged)
 
 # gradfold_manual(PROGRAM SECTION COMPONENT COMMAND) installs a manual page. The page is made from

@@ -146,7 +146,8 @@ class Files(unittest.TestCase):
         wanted = {str(path.relative_to(source)) for path in source.glob("*/**/*.py")}
         for machine in MACHINES:
             with zipfile.ZipFile(wheel(machine)) as archive:
-                self.assertEqual((wanted | {"gradfold/py.typed"}) - set(archive.namelist()), set())
+                wanted |= {"gradfold/py.typed", "gradfold/gradfold.proto"}
+                self.assertEqual(wanted - set(archive.namelist()), set())
             ours, theirs = configparser.ConfigParser(), configparser.ConfigParser()
             pyproject = tomllib.loads((TOP / "pyproject.toml").read_text("utf-8"))
             ours.read_dict(pyproject["project"]["entry-points"])

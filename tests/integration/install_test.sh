@@ -161,6 +161,7 @@ main()
     check "libgradfold.a exports gf_ only" only_gf -g "$libdir/libgradfold.a"
     check "SONAME and links" soname
     check "each header compiles alone" headers_are_complete
+    check "the schema" grep -q '^option go_package' "$prefix/share/gradfold/gradfold.proto"
     check "no path of the build tree" no_build_paths
     check "manual pages" manual_pages
     printf '%d passed, %d failed\n' "$passed" "$failed"

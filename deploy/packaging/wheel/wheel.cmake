@@ -26,6 +26,7 @@ endforeach()
 install(TARGETS gradfoldd gradfoldctl RUNTIME DESTINATION ${SKBUILD_SCRIPTS_DIR} COMPONENT wheel)
 install(PROGRAMS $<TARGET_FILE:gradfold_shared> DESTINATION gradfold RENAME libgradfold.so.0
     COMPONENT wheel)
+install(FILES ${CMAKE_SOURCE_DIR}/proto/gradfold.proto DESTINATION gradfold COMPONENT wheel)
 
 set(notice ${CMAKE_BINARY_DIR}/NOTICE)
 file(COPY_FILE ${CMAKE_SOURCE_DIR}/deploy/packaging/wheel/NOTICE ${notice})
