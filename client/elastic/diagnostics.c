@@ -184,11 +184,25 @@ void diagnose_costs(gf_loop *loop)
             costs.step_s, costs.microbatch_s, costs.adding_s, costs.exchange_s, remedies);
 }
 
+/* A worker saves only between its steps, so with long steps, each healthy join has such a wait. */
+static void log_wait_for_training_workers(gf_loop *loop)
+{
+    struct loop_job *job = &loop->job;
+    if (!loop_log_once(job, TOPIC_NEXT_CHECKPOINT))
+        return;
+    loop_log(job, false, "job '%s' is at step %" PRIu64 ". This worker %s its next checkpoint",
+             job->name, loop->work.steps_done, job->has_state ? "waits for" : "joins after");
+}
+
 void diagnose_wait(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
     if (job->servers->target->report.stage == GF_STAGE_WAITING) /* the member's command says why */
         return;
+    if (job->servers->coordinator->report.workers > 0) {
+        log_wait_for_training_workers(loop);
+        return;
+    }
     if (!loop_log_once(job, TOPIC_NO_STATE))
         return;
     if (!job->has_state && !loop->work.newest.exists)

@@ -22,7 +22,8 @@ void diagnose_lag(gf_loop *loop);
 /* Warns once if a setting would have shortened the last steps. Call it after the stopwatch's lap. */
 void diagnose_costs(gf_loop *loop);
 
-/* Tells why the coordinator makes the worker wait for a state. */
+/* Tells why the coordinator makes the worker wait for a state. Suspects the network only if no
+ * other worker trains on that coordinator. */
 void diagnose_wait(gf_loop *loop);
 
 /* Warns if the last worker leaves without a checkpoint of the finished steps, or if the program

@@ -35,6 +35,7 @@ enum log_topic {
     TOPIC_REMEDIES = 1 << 18,
     TOPIC_BALANCER = 1 << 19,
     TOPIC_HOST_MEMORY = 1 << 20,
+    TOPIC_NEXT_CHECKPOINT = 1 << 21,
     /* These topics are logged again in the next outage. */
     TOPICS_OF_OUTAGE =
         TOPIC_NO_SERVER | TOPIC_REFUSED | TOPIC_NO_RUN | TOPIC_NO_STATE | TOPIC_LOST_JOB

@@ -299,7 +299,7 @@ static bool follow_order_about_state(gf_loop *loop, Gradfold__V1__Want want,
 static bool keep_waiting_for_order(gf_loop *loop, Gradfold__V1__Want want,
                                    const struct packed_state *view, unsigned waits)
 {
-    if (waits == WAITS_BEFORE_LOG)
+    if (waits % WAITS_BEFORE_LOG == 0) /* the reason for the wait can change */
         diagnose_wait(loop);
     /* A worker that wants to leave gives up a long wait. But one that has voted stays until the vote
      * ends, because it may have to save. */
