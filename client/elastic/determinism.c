@@ -1,6 +1,7 @@
 #include "elastic/determinism.h"
 
 #include <math.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -271,8 +272,9 @@ static bool has_equal_losses(const gf_state *a, const gf_state *b, const char *n
 }
 
 /* The gradients are also measured without the loss, which can be much larger. */
-static void log_unequal_repeat(gf_loop *loop, const gf_state *pushed, const char *text)
+static void log_unequal_repeat(gf_loop *loop, const gf_state *pushed)
 {
+    char text[DIFFERENCE_TEXT_MAX];
     const struct layout *layout = &loop->work.layout;
     gf_state first = loop->check.first_gradient.state, second = *pushed;
     const bool has_same_loss =
@@ -282,6 +284,8 @@ static void log_unequal_repeat(gf_loop *loop, const gf_state *pushed, const char
         first.n_arrays--;
         second.n_arrays--;
     }
+    if (!state_difference(&first, &second, text)) /* the program's arrays do not include the loss */
+        snprintf(text, sizeof text, "only its loss differs");
     const double distance = fmax(of_all, state_distance(&first, &second));
     if (difference_is_rounding(layout, (struct gradient_difference){distance, has_same_loss}))
         log_rounding(&loop->job, loop->job.position.step, loop->index, distance);
@@ -306,7 +310,7 @@ static bool compare_gradients(gf_loop *loop, const gf_state *pushed)
         return true;
     }
     if (state_difference(&loop->check.first_gradient.state, pushed, text))
-        log_unequal_repeat(loop, pushed, text);
+        log_unequal_repeat(loop, pushed);
     packed_state_free(&loop->check.first_gradient);
     loop->check.microbatch = CHECK_OVER;
     return true;

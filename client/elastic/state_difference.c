@@ -87,11 +87,14 @@ bool state_difference(const gf_state *a, const gf_state *b, char text[static DIF
         return !has_equal_first_line(a->tree_definition ? a->tree_definition : "",
                                      b->tree_definition ? b->tree_definition : "");
     }
-    char size[48] = "in its bytes or its type";
+    char size[48] = "";
     if (isfinite(worst))
-        snprintf(size, sizeof size, "by %.1e of its largest value", worst);
-    snprintf(text, DIFFERENCE_TEXT_MAX, "%zu of %zu arrays differ, '%.80s' %s", n_different,
-             larger->n_arrays, worst_name, size);
+        snprintf(size, sizeof size, " by %.1e of its largest value", worst);
+    if (n_different == 1)
+        snprintf(text, DIFFERENCE_TEXT_MAX, "'%.80s' differs%s", worst_name, size);
+    else
+        snprintf(text, DIFFERENCE_TEXT_MAX, "%zu of %zu arrays differ, for example '%.80s'%s",
+                 n_different, larger->n_arrays, worst_name, size);
     return true;
 }
 

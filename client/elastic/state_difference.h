@@ -8,8 +8,8 @@ enum {
 };
 
 /* Returns false if the states are equal. Otherwise writes a text such as "2 of 6 arrays differ,
- * 'head.bias' by 3.1e-02 of its largest value". All arrays must be valid. One that cannot be
- * read counts as different. */
+ * for example 'head.bias' by 3.1e-02 of its largest value". All arrays must be valid. One that
+ * cannot be read counts as different. */
 bool state_difference(const gf_state *a, const gf_state *b, char text[static DIFFERENCE_TEXT_MAX]);
 
 /* Makes a small state in which each array is replaced by a hash of its type, shape and data. Two
