@@ -51,6 +51,7 @@ nav:
       - pytorch.md
       - recipes.md
       - trainer.md
+      - one-machine.md
       - machines.md
       - slow-links.md
       - torch-distributed.md

@@ -39,9 +39,11 @@ PACKAGES = {
     **dict.fromkeys(["abfs", "abfss", "az"], "adlfs"),
     **dict.fromkeys(["sftp", "ssh"], "fsspec paramiko"),
     **dict.fromkeys(["webdav", "dav"], "fsspec webdav4"),
+    "hf": "huggingface_hub",
 }
 # Other clients ignore autocommit=False, or write to the server's /tmp, which an account may lack.
-PROTOCOLS_WITH_COMMIT = ("s3", "s3a", "gs", "gcs")
+# The Hub's client needs discard(), because of findings/hf_filesystem_keeps_failed_uploads.sh.
+URLS_WITH_COMMIT = ("s3://", "s3a://", "gs://", "gcs://", "hf://buckets/")
 TIME_KEYS = ("LastModified", "mtime", "last_modified", "modified", "time")
 # Google's quotaExceeded limits a rate. To take it for a full bucket would delete older files.
 FULL_BUCKET = re.compile(r"\((XMinioStorageFull|XMinioAdminBucketQuotaExceeded|QuotaExceeded)\)")
@@ -85,7 +87,7 @@ def without_secrets(text):
 def describe(error):
     """Returns an errno and the reason. s3fs keeps the bucket's own words in an error's cause."""
     cause = error.__cause__ if hasattr(error.__cause__, "response") else error
-    text = str(cause)
+    text = re.sub(r"\s*\n\s*", " ", str(cause))  # a line of the log has no line breaks
     if isinstance(cause, FileNotFoundError) and cause.errno is None:
         text = f"nothing has the name {text}"
     elif isinstance(cause, EOFError):
@@ -172,6 +174,7 @@ class Helper:
         self._channel = Channel()
         self._files = None  # the file system
         self._protocol = None
+        self._has_commit = False
         self._upload = None  # the open file. If nothing referred to it, it would be published
         self._undo = None  # a function that removes what an unfinished write has left
 
@@ -206,8 +209,11 @@ class Helper:
             raise IsADirectoryError("it is not a regular file")
         size = min(info["size"], bytes_max)
         self._channel.send(ENTRY, size)
+        # The Hub's client would download 5 MiB beyond each range, and drop them.
+        options = {"cache_type": "none"} if self._protocol == "hf" else {}
         for start in range(0, size, READ_BYTES):
-            data = self._files.cat_file(path, start=start, end=min(start + READ_BYTES, size))
+            end = min(start + READ_BYTES, size)
+            data = self._files.cat_file(path, start=start, end=end, **options)
             self._channel.send(DATA, payload=data)
 
     def _delete(self, path):
@@ -301,7 +307,7 @@ class Helper:
         self._check_size(path, written)
 
     def _write(self, path, size, mode):
-        if self._protocol in PROTOCOLS_WITH_COMMIT:
+        if self._has_commit:
             self._write_and_commit(path, size, mode)
         elif mode in (WRITE_NEW, WRITE_REPLACING):
             self._write_and_move(path, size, mode)
@@ -318,6 +324,7 @@ class Helper:
         if self._files is None:
             self._files = open_file_system(url)
             self._protocol = url.partition("://")[0]
+            self._has_commit = url.startswith(URLS_WITH_COMMIT)
         self._forget_listings()
         path = self._files._strip_protocol(url)
         if kind == LIST:
