@@ -102,5 +102,6 @@ void gf_comm_missing(gf_comm *comm, char *text, size_t room)
 {
     struct words words = {""};
     engine_name_missing(comm, &words);
-    snprintf(text, room, "%s", words.text);
+    if (text != NULL)
+        snprintf(text, room, "%s", words.text);
 }

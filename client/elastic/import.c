@@ -21,8 +21,9 @@ gf_code gf_checkpoint_import(gf_client *client, const char *name, const gf_check
     struct loop_job job = {
         .name = (char *)(uintptr_t)name, .spec = GRADFOLD__V1__ELASTIC_SPEC__INIT, .given = client};
     struct packed_state view = {0};
-    if (name == NULL)
-        return report(error, GF_INVALID_ARGUMENT, "cannot import a checkpoint: job is NULL");
+    if (name == NULL || checkpoint == NULL)
+        return report(error, GF_INVALID_ARGUMENT, "cannot import a checkpoint: %s is NULL",
+                      name == NULL ? "job" : "checkpoint");
     if (packed_state_view(&view, &checkpoint->state, &job.failure) == GF_OK)
         import_state(&job, checkpoint->step, &view);
     addresses_close(&job);

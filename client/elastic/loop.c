@@ -613,6 +613,10 @@ bool gf_loop_add_pieces(gf_loop *loop, uint32_t index, const gf_piece *pieces, s
 {
     if (loop_has_failed(loop))
         return end_call(loop, false);
+    if (pieces == NULL && n > 0) {
+        loop_fail_in_step(loop, "gf_loop_add_pieces() got NULL for its pieces");
+        return end_call(loop, false);
+    }
     note_begin_of_push(loop, weight);
     bool is_ok = check_may_push(loop, index, weight);
     if (is_ok)
@@ -637,6 +641,9 @@ static bool push_microbatch(gf_loop *loop, uint32_t index, const void *const *gr
                       "halfway cannot be repeated or skipped. The job is unharmed");
         if (!gradient_stream_end(loop, weight))
             return false;
+    } else if (gradients == NULL && weight > 0) { /* zeros would silently lower the mean */
+        return loop_fail_in_step(loop, "gf_loop_push() got NULL for its gradients, and no pieces. "
+                                       "To skip a micro-batch, push it with the weight 0");
     }
     for (size_t i = 0; weight > 0 && gradients != NULL && i < layout->n_gradients; i++)
         loop->pushed[i] = gradients[i];
@@ -668,8 +675,28 @@ bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients, c
 
 /* -- The outcome of a step --------------------------------------------------------------------- */
 
+static bool check_mean_memory(gf_loop *loop, void *const *means, const char *function)
+{
+    const struct layout *layout = &loop->work.layout;
+    for (size_t i = 0; i < layout->n_gradients; i++) {
+        uint64_t bytes = 0;
+        array_bytes(&layout->arrays[i], &bytes);
+        if (means == NULL || (means[i] == NULL && bytes > 0))
+            return loop_fail(&loop->job, GF_INVALID_ARGUMENT,
+                             "%s() got NULL as the memory for '%.100s'. Allocate the gradients "
+                             "before gf_loop_open(), because a worker may update before it has "
+                             "computed anything",
+                             function, layout->arrays[i].name);
+    }
+    return true;
+}
+
 void gf_loop_set_mean_memory(gf_loop *loop, void *const *means)
 {
+    if (means != NULL && !check_mean_memory(loop, means, __func__)) {
+        end_call(loop, false);
+        return;
+    }
     means_offer_memory(&loop->work.means, means);
 }
 
@@ -678,6 +705,8 @@ bool gf_loop_mean(gf_loop *loop, void *const *means)
     const struct layout *layout = &loop->work.layout;
     if (!check_has_outcome(loop, __func__))
         return false;
+    if (!check_mean_memory(loop, means, __func__))
+        return end_call(loop, false);
     for (size_t i = 0; i < layout->n_gradients; i++) {
         uint64_t bytes = 0;
         const void *mean = means_array(&loop->work.means, i);

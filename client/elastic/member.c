@@ -619,6 +619,8 @@ static bool member_init(gf_member *member, const gf_member_args *args)
         return loop_fail(job, GF_INVALID_ARGUMENT,
                          "a member needs a job, servers, and an address of at most %d bytes",
                          GF_MEMBER_ADDRESS_MAX - 1);
+    if (args->known == NULL && args->n_known > 0)
+        return loop_fail(job, GF_INVALID_ARGUMENT, "the known members are NULL");
     if (args->options != NULL) {
         if (args_read(&options, sizeof options, args->options, "gf_options", &job->failure) !=
             GF_OK)

@@ -53,8 +53,8 @@ static bool check_job_name(struct loop_job *job)
     return loop_fail(
         job, GF_INVALID_ARGUMENT,
         "cannot begin job '%.128s': the program runs under `gradfold worker --job %.128s`, "
-        "and the two names must be equal. Change the option, or let the program take "
-        "its job's name from GRADFOLD_JOB",
+        "and the two names must be equal. Change the option, or give the loop no name: NULL in C, "
+        "or None in Python",
         job->name, name);
 }
 
@@ -124,8 +124,6 @@ static bool loop_init(gf_loop *loop, gf_client *client, const gf_loop_args *args
 {
     struct loop_job *job = &loop->job;
     *job = (struct loop_job){.waits_forever = true, .log = args->log, .context = args->context};
-    if (args->job == NULL)
-        return loop_fail(job, GF_INVALID_ARGUMENT, "cannot begin an elastic loop: job is NULL");
     loop->args = *args;
     loop->args.settings = strdup(args->settings != NULL ? args->settings : "");
     job->name = strdup(args->job);
@@ -207,13 +205,57 @@ static void join_or_abandon(gf_loop *loop)
         job_abandon(&loop->job);
 }
 
+/* NULL: the variable is unset or empty. */
+static const char *variable_text(const char *name)
+{
+    const char *text = getenv(name);
+    return text != NULL && text[0] != '\0' ? text : NULL;
+}
+
 /* 0: the variable has a wrong value. */
 static gf_non_finite non_finite_of_environment(void)
 {
-    const char *text = getenv("GRADFOLD_NON_FINITE");
-    if (text == NULL || text[0] == '\0' || strcmp(text, "reject") == 0)
+    const char *text = variable_text("GRADFOLD_NON_FINITE");
+    if (text == NULL || strcmp(text, "reject") == 0)
         return GF_REJECT;
     return strcmp(text, "propagate") == 0 ? GF_PROPAGATE : 0;
+}
+
+static gf_code read_checkpoint_every(uint32_t *steps, gf_error *error)
+{
+    const char *text = variable_text("GRADFOLD_CHECKPOINT_EVERY");
+    if (text == NULL)
+        return GF_OK;
+    const bool has_only_digits = text[strspn(text, "0123456789")] == '\0';
+    const unsigned long long number = strtoull(text, NULL, 10);
+    if (!has_only_digits || number < 1 || number > UINT32_MAX)
+        return report(
+            error, GF_INVALID_ARGUMENT,
+            "cannot begin an elastic loop: GRADFOLD_CHECKPOINT_EVERY is '%.20s', but must "
+            "be a whole number from 1 to 2^32 - 1",
+            text);
+    *steps = (uint32_t)number;
+    return GF_OK;
+}
+
+/* The options of `gradfold worker` arrive as variables. No binding reads them itself, so they mean
+ * the same in each language. layout.c reads that of the rounding, and folder_reading.c that of the
+ * checkpoint folder. */
+static gf_code apply_defaults(gf_loop_args *args, gf_error *error)
+{
+    if (args->job == NULL)
+        args->job = variable_text("GRADFOLD_JOB");
+    if (args->job == NULL)
+        return report(error, GF_INVALID_ARGUMENT,
+                      "cannot choose a job: run the program with `gradfold worker --job NAME`, set "
+                      "GRADFOLD_JOB, or give the argument `job`");
+    if (args->non_finite == 0)
+        args->non_finite = non_finite_of_environment();
+    if (args->reduction == 0)
+        args->reduction = GF_MEAN;
+    if (args->checkpoint_every == 0)
+        return read_checkpoint_every(&args->checkpoint_every, error);
+    return GF_OK;
 }
 
 gf_code gf_loop_open(gf_client *client, const gf_loop_args *given, gf_loop **loop, gf_error *error)
@@ -222,10 +264,9 @@ gf_code gf_loop_open(gf_client *client, const gf_loop_args *given, gf_loop **loo
     gf_code code = args_read(&args, sizeof args, given, "gf_loop_args", error);
     if (code != GF_OK)
         return code;
-    if (args.non_finite == 0)
-        args.non_finite = non_finite_of_environment();
-    if (args.reduction == 0)
-        args.reduction = GF_MEAN;
+    code = apply_defaults(&args, error);
+    if (code != GF_OK)
+        return code;
     gf_loop *made = calloc(1, sizeof *made);
     if (made == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for the elastic loop");

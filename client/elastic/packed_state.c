@@ -132,12 +132,18 @@ gf_code report_unreadable(const gf_array *array, gf_error *error)
 gf_code state_check(const gf_state *state, gf_error *error)
 {
     uint64_t total = 0;
+    if (state->arrays == NULL && state->n_arrays > 0)
+        return report(error, GF_INVALID_ARGUMENT, "cannot use the state: its arrays are NULL");
     for (size_t i = 0; i < state->n_arrays; i++) {
         const gf_array *array = &state->arrays[i];
         uint64_t bytes = 0;
         const bool has_data = array->data != NULL || (array->read != NULL && array->ndim > 0);
-        const bool is_valid = array_bytes(array, &bytes) && (has_data || bytes == 0);
+        const bool is_valid = array_bytes(array, &bytes);
         total += bytes;
+        if (is_valid && !has_data && bytes > 0)
+            return report(error, GF_INVALID_ARGUMENT,
+                          "cannot use array %zu of the state: the data of '%.100s' is NULL", i,
+                          array->name);
         if (!is_valid || total > STATE_BYTES_MAX)
             return report(error, GF_INVALID_ARGUMENT,
                           "cannot use array %zu of the state: it needs a name, a type, a shape and "

@@ -19,12 +19,17 @@ static bool check_is_on_host(gf_loop *loop, const gf_state *state)
 
 static bool get_state(gf_loop *loop, gf_state *state)
 {
+    gf_error error;
     *state = loop->args.state;
+    if (loop->args.get_state != NULL) {
+        if (!loop->args.get_state(loop->args.context, state))
+            return loop_fail(&loop->job, GF_CLIENT_CANCELLED,
+                             "the program's get_state function has failed");
+    }
+    if (state_check(state, &error) != GF_OK)
+        return loop_fail_with(&loop->job, &error);
     if (loop->args.get_state == NULL)
         return check_is_on_host(loop, state);
-    if (!loop->args.get_state(loop->args.context, state))
-        return loop_fail(&loop->job, GF_CLIENT_CANCELLED,
-                         "the program's get_state function has failed");
     return device_state_supervise(&loop->device_state, &loop->job, state);
 }
 

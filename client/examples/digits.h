@@ -67,11 +67,11 @@ static double compute_gradient(uint64_t batch, float gradient[CLASSES][INPUTS])
         const uint64_t i = n % TRAINING_IMAGES;
         float probabilities[CLASSES];
         predict(images[i], probabilities);
-        loss -= log((double)probabilities[labels[i]]) / BATCH;
+        loss -= log((double)probabilities[labels[i]]) / (double)BATCH;
         for (int c = 0; c < CLASSES; c++)
             for (int j = 0; j < INPUTS; j++)
                 gradient[c][j] +=
-                    (probabilities[c] - (float)(c == labels[i])) * images[i][j] / BATCH;
+                    (probabilities[c] - (float)(c == labels[i])) * images[i][j] / (float)BATCH;
     }
     return loss;
 }

@@ -20,6 +20,8 @@ enum {
 static void train(gf_loop *loop, int pause_ms, bool traces)
 {
     float gradient[CLASSES][INPUTS];
+    const void *gradients[] = {gradient};
+    void *means[] = {gradient};
     uint64_t step;
     uint32_t index;
     double loss;
@@ -29,16 +31,16 @@ static void train(gf_loop *loop, int pause_ms, bool traces)
             poll(NULL, 0, pause_ms);
             if (traces)
                 printf("step %" PRIu64 ": micro-batch %" PRIu32 "\n", step, index);
-            gf_loop_push(loop, index, (const void *[]){gradient}, &loss, 1);
+            gf_loop_push(loop, index, gradients, &loss, 1);
         }
-        if (gf_loop_mean(loop, (void *[]){gradient}))
+        if (gf_loop_mean(loop, means))
             update_weights(gradient);
         if (step % 20 == 0 && !gf_loop_is_replay(loop) && gf_loop_loss(loop, &loss))
             printf("step %" PRIu64 ": loss %.4f\n", step, loss);
     }
 }
 
-static gf_loop *_Atomic running_loop;
+static gf_loop *volatile running_loop;
 
 /* A scheduler sends SIGTERM before it takes the machine. */
 static void leave_on_signal(int number)
@@ -59,15 +61,16 @@ int main(int argc, char **argv)
 
     /* The weights are the whole state, and the gradient has their shape. */
     const uint64_t shape[] = {CLASSES, INPUTS};
-    const gf_array array = {
+    const gf_array state = {
         .name = "weights", .dtype = GF_F32, .shape = shape, .ndim = 2, .data = weights};
+    const gf_array like = {.name = "gradient", .dtype = GF_F32, .shape = shape, .ndim = 2};
     const gf_loop_args args = {
         .size = sizeof args,
         .job = "c-digits",
         .microbatches = MICROBATCHES,
-        .gradients = &array,
+        .gradients = &like,
         .n_gradients = 1,
-        .state = {.arrays = &array, .n_arrays = 1},
+        .state = {.arrays = &state, .n_arrays = 1},
     };
     gf_loop *loop;
     gf_error error;

@@ -312,6 +312,9 @@ gf_code gf_token_narrow(const char *token, const char *rules, char *out, size_t 
                         gf_error *error)
 {
     struct error reason;
+    if (token == NULL || rules == NULL || out == NULL)
+        return report(error, GF_INVALID_ARGUMENT,
+                      "cannot narrow the token: token, rules or out is NULL");
     enum code code = token_narrow(token, rules, out, room, &reason);
     return code == CODE_OK
                ? report_ok(error)

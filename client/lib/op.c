@@ -249,6 +249,8 @@ gf_code gf_op_wait_any_for(gf_op *const *ops, size_t n, uint32_t timeout_ms, siz
     struct choice choice = {ops, n};
     gf_client *client = NULL;
     size_t there = 0;
+    if (ops == NULL && n > 0)
+        return report(error, GF_INVALID_ARGUMENT, "cannot wait for operations: ops is NULL");
     for (size_t i = 0; i < n; i++) {
         if (ops[i] == NULL)
             continue;

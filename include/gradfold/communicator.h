@@ -17,7 +17,7 @@
  *
  * MEMORY. `send` and `recv` are borrowed until the collective is complete. In an all-reduce, they
  * may be equal. In a reduce-scatter or an all-gather, one may be the rank's own part of the other.
- * They must not overlap in another way.
+ * They must not overlap in another way. A rank that does not need the result gives NULL for `recv`.
  *
  * SUMS. The ranks of one machine are added in their order as float64, and rounded to the dtype. The
  * sum of the machines is exact, and is rounded once. All ranks get the same bits. Integers wrap

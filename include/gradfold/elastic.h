@@ -73,9 +73,10 @@ typedef enum gf_rounding {
 
 typedef struct gf_loop_args {
     size_t size;           /* sizeof(gf_loop_args) */
-    const char *job;       /* copied */
+    const char *job;       /* copied; NULL: $GRADFOLD_JOB, which `gradfold worker --job` sets */
     uint32_t microbatches; /* number of micro-batches in each step: 1 to 65,536 */
-    /* Steps from one checkpoint to the next. 0: checkpoints go by time, and take about 5 % of it. */
+    /* Steps from one checkpoint to the next. 0: $GRADFOLD_CHECKPOINT_EVERY, or else checkpoints go
+     * by time, and take about 5 % of it. */
     uint32_t checkpoint_every;
     const gf_array *gradients; /* names, dtypes and shapes, copied; `data` is not used */
     size_t n_gradients;
@@ -200,8 +201,9 @@ GF_API bool gf_loop_add_metric(gf_loop *loop, const char *name, double value);
 
 /* Adds the gradients to this worker's exact sum, which is pushed after the last micro-batch of its
  * assignment. gradients: one pointer for each of gf_loop_args.gradients, borrowed for the call; a
- * NULL among them stands for zeros. loss: NULL for none. weight: 0 to 2^24, such as the number of
- * samples; with 0, nothing is added. The weights of a step may add up to 2^32 - 1. */
+ * NULL among them stands for zeros. The list itself may be NULL only after pieces, or with the
+ * weight 0. loss: NULL for none. weight: 0 to 2^24, such as the number of samples; with 0, nothing
+ * is added. The weights of a step may add up to 2^32 - 1. */
 GF_API bool gf_loop_push(gf_loop *loop, uint32_t index, const void *const *gradients,
                          const double *loss, uint32_t weight);
 
@@ -219,7 +221,8 @@ GF_API bool gf_loop_add_pieces(gf_loop *loop, uint32_t index, const gf_piece *pi
  * the memory is borrowed until a step begins with different memory. NULL: the loop's own. */
 GF_API void gf_loop_set_mean_memory(gf_loop *loop, void *const *means);
 
-/* Writes the weighted means of the step's gradients. means: memory for each gradient.
+/* Writes the weighted means of the step's gradients. means: memory for each gradient; a NULL is an
+ * error, so allocate it before the loop: a worker may update before it has computed anything.
  * In a replay whose mean the server no longer has, writes zeros. The next gf_loop_next_step() then
  * replaces the state. */
 GF_API bool gf_loop_mean(gf_loop *loop, void *const *means);

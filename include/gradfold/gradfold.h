@@ -12,7 +12,8 @@
  * ARGUMENTS. A structure of arguments begins with its size: `{.size = sizeof args, …}`. A field
  * that is 0 has its default. A program can use a library of a different version: fields that the
  * program does not have count as 0. Fields that the library does not have must be 0, else the call
- * returns GF_INVALID_ARGUMENT.
+ * returns GF_INVALID_ARGUMENT. So does NULL for an array with elements, unless its comment gives
+ * NULL a meaning.
  *
  * THREADS. All threads can use one handle at the same time. An operation, a buffer or a view is
  * used by one thread at a time. A blocking call sends and receives in the calling thread. The first
@@ -343,7 +344,8 @@ GF_API void gf_keys_free(gf_keys *keys); /* NULL is allowed */
 /* -- Quantization ---------------------------------------------------------------------------------
  *
  * These functions need no server. They return false, and do nothing, unless dtype is GF_BF16,
- * GF_I8_BLOCK or GF_I4_BLOCK. All memory is borrowed for the call, and must not overlap. */
+ * GF_I8_BLOCK or GF_I4_BLOCK, and also if `values` or `array` is NULL although n is above 0. All
+ * memory is borrowed for the call, and must not overlap. */
 
 /* Rounds n values as the server rounds sums. array: room for a tensor of n elements of the dtype.
  * residual: NULL, or n numbers that are added to the values first. They are then replaced by what

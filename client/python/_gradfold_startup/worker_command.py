@@ -26,7 +26,6 @@ from _gradfold_startup.imports import after_import
 DIRECTORY = "GRADFOLD_WORKER_REPORTS"  # the variable with the directory of the reports
 NUMBER = "GRADFOLD_WORKER_NUMBER"  # the variable that tells the workers of one command apart
 COUNT = "GRADFOLD_WORKER_COUNT"  # the variable with the number of workers of the command
-CHECKPOINT_EVERY = "GRADFOLD_WORKER_CHECKPOINT_EVERY"
 _JOB = "GRADFOLD_JOB"
 # The first words of the programs with which pools of processes start their children
 _POOL_PROGRAMS = ("from multiprocess", "joblib.externals.loky")
@@ -187,11 +186,6 @@ def leaving_at_sigterm(leave: Callable[[], None], has_left: Callable[[], bool]) 
 def processes_in_loop(directory: str) -> set[int]:
     """Returns the ids of the processes that have entered leaving_at_sigterm(), and not left it."""
     return {int(name.rpartition(".")[2]) for name in os.listdir(directory) if ".loop." in name}
-
-
-def checkpoint_every() -> int | None:
-    """Returns the value of `gradfold worker --checkpoint-every`."""
-    return int(os.environ.get(CHECKPOINT_EVERY) or 0) or None
 
 
 def set_initial_seeds() -> None:

@@ -188,15 +188,9 @@ class Steps:
         seed: int = 0,
         **options: Any,
     ) -> None:
-        job = job or os.environ.get(env.JOB)
-        if not job:
-            raise ValueError(
-                "cannot choose a job: run the script with `gradfold worker --job NAME`, or pass "
-                "job=NAME to Steps"
-            )
         _check_arguments(model, loader, state, options)
         _check_setup(accumulation)
-        self._job, self._model = job, model
+        self._model = model
         self._stated_length = _length_of(loader)
         self._accumulation, self._seed = accumulation, seed
         self._weights = {name: own for name, own in model.named_parameters() if own.requires_grad}
@@ -237,7 +231,7 @@ class Steps:
         settings = {"seed": seed, "batches in an epoch": self._stated_length, **self._data.settings}
         self.loop = ElasticLoop(
             None,
-            job,
+            job or None,
             self.state,
             {
                 "gradients": self._weights,
@@ -436,7 +430,7 @@ class Steps:
         epoch, batches = self._position.epoch, self._position.batches
         if (epoch, batches) > (epochs, 0):
             raise ValueError(
-                f"cannot train until {epochs} epochs are done: job '{self._job}' has gone beyond "
+                f"cannot train until {epochs} epochs are done: the job has gone beyond "
                 "that already. The number counts from the job's beginning, so make one loop for "
                 "all epochs. For a different training, choose a different job name"
             )
@@ -460,7 +454,7 @@ class Steps:
         except SkippingStopped:  # the worker has only loaded a checkpoint, so it loses nothing
             raise SystemExit(_SIGTERM_STATUS) from None
         except DifferentData as error:
-            message = f"cannot make step {self._step} of job '{self._job}': {error}"
+            message = f"cannot make step {self._step}: {error}"
             raise RuntimeError(message) from None
 
     def _end_step(self) -> None:

@@ -95,6 +95,40 @@ def test_a_new_worker_replays_the_steps_since_the_checkpoint(client, name, logge
     assert bits(second.state) == expected(9)
 
 
+@pytest.mark.slow
+def test_a_worker_that_joins_during_a_long_step_suspects_no_network(client, name, logged):
+    def open_loop():
+        options = {"checkpoint_every": 1000, "check_determinism": False}
+        return gradfold.ElasticLoop(client, name, new_state(), LIKE, 600, **options)
+
+    joiner = None
+    with concurrent.futures.ThreadPoolExecutor(1) as pool, open_loop() as loop:
+        for step in loop.steps(5):
+            for index in loop.microbatches():
+                if step == 3 and not logged("joins after|waiting"):
+                    joiner = joiner or pool.submit(open_loop)
+                    time.sleep(0.1)  # the step lasts until the joiner has said why it waits
+                loop.push(index, LIKE)
+            loop.mean()
+    joiner.result().close()
+    assert (logged("joins after its next checkpoint"), logged("waiting")) == (1, 0)
+
+
+def test_a_loop_without_a_name_takes_that_of_the_environment(client, name, monkeypatch):
+    monkeypatch.setenv("GRADFOLD_JOB", name)
+    Worker(client, None).run(2)
+    assert gradfold.read_checkpoint(client, name).step == 2
+
+
+def test_the_loss_does_not_count_as_a_gradient_that_differs(client, name, logged):
+    loop, numbers = gradfold.ElasticLoop(client, name, new_state(), LIKE, 1), itertools.count(1)
+    next(steps := loop.steps(1))
+    for index in loop.microbatches():
+        loop.push(index, {"w": np.full(5, next(numbers), "f4")}, loss=next(numbers))
+    steps.close()
+    assert logged("gave a different gradient: 'w' differs by") == 1
+
+
 def test_the_first_state_counts_and_arrays_are_filled_in_place(client, name):
     Worker(client, name)
     weights = np.ones(5, np.float32)
@@ -148,7 +182,7 @@ def test_divergence_is_logged_once_and_repaired(client, name, logged):
         if diverging.seen[-1][0] == 9:
             list(leader)
     assert bits(diverging.state) == bits(exact.state) == expected(10)
-    assert logged(r"differs from the checkpoint of step 1: 1 of 3 arrays differ, 'w' by \d") == 1
+    assert logged(r"differs from the checkpoint of step 1: 'w' differs by \d") == 1
     assert logged("differs from the checkpoint") == 1
 
 
@@ -538,9 +572,9 @@ def test_a_state_that_is_too_large_is_refused_by_the_second_step(at_start):
 @pytest.mark.parametrize(
     "mistake, text",
     [
-        ("statistics", "a micro-batch has changed the state: 1 of 2 arrays differ, 'count'"),
+        ("statistics", "a micro-batch has changed the state: 'count' differs\\. "),
         ("new name", "the update has not changed the state"),
-        ("hidden moment", "step 1: the update was undone and repeated.* 1 of 2 arrays differ, 'w'"),
+        ("hidden moment", "step 1: the update was undone and repeated.* 'w' differs\\. "),
         ("iterator", None),
     ],
 )
@@ -563,10 +597,7 @@ def test_a_mistake_shows_with_one_worker(client, name, logged, mistake, text):
     assert logged("computed twice") == 0
     if text is None:
         train()
-        assert (
-            logged(r"computed twice, and gave a different gradient: 1 of 1 arrays differ, 'w' by")
-            == 1
-        )
+        assert logged(r"computed twice, and gave a different gradient: 'w' differs by") == 1
     else:
         with pytest.raises(gradfold.InvalidArgument, match=text):
             train()

@@ -195,10 +195,11 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
     )
     parser.add_argument(
         "--checkpoint-every",
+        default=os.environ.get(env.CHECKPOINT_EVERY) or None,
         type=_count,
         metavar="STEPS",
         help="number of steps between checkpoints [default: chosen so that saving takes about 5 %% "
-        "of the time]",
+        f"of the time] [environment: {env.CHECKPOINT_EVERY}]",
     )
     parser.add_argument(
         "--rounding",
@@ -814,8 +815,11 @@ def _leave_server(server: JobServer, presence: Presence, seconds: float | None) 
 def main(argv: Sequence[str]) -> int:
     secret = job_secret.take_from_environment()
     args = _parse(argv)
-    os.environ[worker_command.CHECKPOINT_EVERY] = str(args.checkpoint_every or "")
+    os.environ[env.CHECKPOINT_EVERY] = str(args.checkpoint_every or "")
     os.environ[env.CHECKPOINT_DIR] = args.checkpoint_dir or ""
+    if args.checkpoint_dir and not os.environ.get(env.PYTHON):
+        # This Python has listed the folder. A program in C would take python3, which may not.
+        os.environ[env.PYTHON] = sys.executable
     os.environ[env.ROUNDING] = args.rounding
     os.environ[env.NON_FINITE] = args.non_finite
     os.environ[env.MICROBATCHES] = str(args.microbatches or "")

@@ -293,15 +293,16 @@ class ElasticLoop:
         client: Gives the address and the options of the loop's own connections. The loop keeps
             it, and ends if it is closed. None connects as `gradfold.connect()` does, but waits for
             the server without a limit.
-        job: The name of the job. The server keeps the job until somebody deletes it.
+        job: The name of the job. The server keeps the job until somebody deletes it. None takes
+            $GRADFOLD_JOB, which `gradfold worker --job` sets.
         state: All that an update changes. The dict is read for each checkpoint, and is written
             only between steps. Arrays of NumPy and PyTorch, modules of Flax and MLX, and objects
             with `load_state_dict()` are filled in place. Other trees are replaced in the dict. The
             state may get further arrays, but each array must keep its shape.
         like: A tree of arrays with the shapes and dtypes of the gradients.
         microbatches: The number of micro-batches in each step, 1 to 65,536.
-        checkpoint_every: Steps from one checkpoint to the next. With None, checkpoints go by time,
-            and take about 5 % of it.
+        checkpoint_every: Steps from one checkpoint to the next. None takes
+            $GRADFOLD_CHECKPOINT_EVERY, or else checkpoints go by time, and take about 5 % of it.
         checkpoint_dir: An existing directory or a URL such as "s3://bucket/jobs", which outlives
             all machines. The job resumes from there if its servers have lost it. None takes
             $GRADFOLD_CHECKPOINT_DIR, and "" means no folder.
@@ -340,7 +341,7 @@ class ElasticLoop:
     def __init__(
         self,
         client: Client | None,
-        job: str,
+        job: str | None,
         state: dict[Any, Tree],
         like: Tree,
         microbatches: int,
@@ -362,8 +363,6 @@ class ElasticLoop:
         worker_command.report_loop()
         if not isinstance(state, dict):
             raise TypeError(f"state must be a dict, not {type(state).__name__}")
-        if checkpoint_every is None:
-            checkpoint_every = worker_command.checkpoint_every()
         if checkpoint_every is not None and checkpoint_every < 1:
             raise ValueError(f"checkpoint_every is {checkpoint_every}, but must be at least 1")
         if non_finite not in _NON_FINITE:
@@ -402,7 +401,7 @@ class ElasticLoop:
         arguments = Struct(
             "gf_loop_args",
             size=ffi.sizeof("gf_loop_args"),
-            job=job.encode(),
+            job=ffi.NULL if job is None else job.encode(),
             microbatches=unsigned("microbatches", microbatches, 32),
             checkpoint_every=unsigned("checkpoint_every", checkpoint_every or 0, 32),
             checkpoint_dir=ffi.NULL if checkpoint_dir is None else os.fsencode(checkpoint_dir),
@@ -595,8 +594,9 @@ class ElasticLoop:
         # All conversions come first, so that a program can repeat a push that has raised.
         named_numbers = [(name.encode(), float(value)) for name, value in (metrics or {}).items()]
         if torch_gradients.has_streamed_tensor(given_leaves):
-            self._add_in_pieces(index, self._arrays_of(given_leaves, structure), weight)
-            pointers = ffi.NULL
+            gradient_arrays = self._arrays_of(given_leaves, structure)
+            has_pieces = self._add_in_pieces(index, gradient_arrays, weight)
+            pointers = ffi.NULL if has_pieces else ffi.new("void *[]", len(gradient_arrays))
         else:
             given_leaves = torch_gradients.to_host(given_leaves)  # `memories` may point into these
             memories = self._memories_of(given_leaves, structure)
@@ -605,13 +605,19 @@ class ElasticLoop:
             self._call(lib.gf_loop_add_metric, name, value)
         self._call(lib.gf_loop_push, index, pointers, number, weight)
 
-    def _add_in_pieces(self, index: int, gradients: list[Any], weight: int) -> None:
-        """The library adds from a pinned buffer, while the device fills the next one."""
+    def _add_in_pieces(self, index: int, gradients: list[Any], weight: int) -> bool:
+        """The library adds from a pinned buffer, while the device fills the next one.
+
+        Returns False if there was no piece, because no gradient has an element.
+        """
+        has_pieces = False
         for pieces in torch_gradients.pieces_on_host(gradients):
             fields = [(number, ffi.cast("void *", at), size) for number, at, size in pieces]
             self._call(
                 lib.gf_loop_add_pieces, index, ffi.new("gf_piece[]", fields), len(fields), weight
             )
+            has_pieces |= bool(fields)
+        return has_pieces
 
     def _memories_of(self, given_leaves: list[Any], structure: Any) -> list[CData]:
         addresses = [

@@ -11,7 +11,7 @@ RULE = 2  # of the arithmetic in gradfold/local_steps.py. All workers of a job m
 _HARMLESS_OUTER_STEPS = 8
 _OUTER_STEPS_MIN = 3
 
-_warned_jobs: set[str] = set()  # a Trainer and its loop both check
+_warned_jobs: set[str | None] = set()  # a Trainer and its loop both check
 
 
 def _remedy(steps: int) -> str:
@@ -30,13 +30,13 @@ def refuse_too_few(steps: int, length: int) -> None:
         )
 
 
-def warn_of_few(job: str, steps: int, length: int) -> None:
+def warn_of_few(job: str | None, steps: int, length: int) -> None:
     """The arguments are as for `refuse_too_few()`."""
     if length == 1 or steps >= _HARMLESS_OUTER_STEPS * length or job in _warned_jobs:
         return
     _warned_jobs.add(job)
     log_line(
-        f"job '{job}' has {steps} steps, which are fewer than {_HARMLESS_OUTER_STEPS} outer steps "
+        f"the job has {steps} steps, which are fewer than {_HARMLESS_OUTER_STEPS} outer steps "
         f"of {length} local steps. The model may learn less than without them. {_remedy(steps)}",
         is_warning=True,
     )
