@@ -40,5 +40,6 @@ gradfold_layer(elastic
         tombstone_list.c
         uploads.c
         user_state.c
+        worker_report.c
     LINKS lib storage fold m
 )

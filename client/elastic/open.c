@@ -11,6 +11,7 @@
 #include "elastic/memory_estimate.h"
 #include "elastic/recovery.h"
 #include "elastic/user_state.h"
+#include "elastic/worker_report.h"
 #include "link/report.h"
 
 enum {
@@ -273,11 +274,13 @@ gf_code gf_loop_open(gf_client *client, const gf_loop_args *given, gf_loop **loo
     if (loop_init(made, client, &args))
         join_or_abandon(made);
     code = gf_loop_error(made, error);
-    if (code == GF_OK)
-        *loop = made;
-    else
+    if (code != GF_OK) {
         gf_loop_close(made);
-    return code;
+        return code;
+    }
+    worker_report_joined();
+    *loop = made;
+    return GF_OK;
 }
 
 gf_code gf_loop_error(const gf_loop *loop, gf_error *error)

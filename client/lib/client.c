@@ -10,7 +10,6 @@
 #include "lib/buffer.h"
 #include "lib/op.h"
 #include "lib/view.h"
-#include "lib/worker_report.h"
 #include "link/report.h"
 #include "link/request_queue.h"
 #include "link/secure.h"
@@ -253,7 +252,6 @@ static gf_code client_report(gf_client *client, gf_error *error)
 gf_code client_open(const char *address, const gf_options *options, gf_client **client,
                     gf_error *error)
 {
-    worker_report_client();
     gf_options known = {0};
     struct servers servers;
     gf_code code = GF_OK;

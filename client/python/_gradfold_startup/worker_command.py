@@ -39,8 +39,7 @@ class Report(enum.Enum):
     FINISHED = "finished"  # the job has finished, and this worker has the result
     REPEATED = "repeated"  # the script has called train() a second time
     GPU_TAKEN = "gpu-taken"  # the script has chosen a GPU that another worker uses
-    CLIENT = "client"  # the C library has opened a client: see client/lib/worker_report.h
-    PYTHON = "python"  # a Python has imported gradfold's client, and would report its loop
+    JOINED = "joined"  # gf_loop_open() has succeeded: see client/elastic/worker_report.h
     LOOP_OPENED = "loop-opened"  # the script has made an ElasticLoop
     LOOP_FINISHED = "loop-finished"  # that loop has its job's result
 
@@ -204,15 +203,9 @@ def set_initial_seeds() -> None:
 
 @functools.cache  # once in a process
 def install() -> None:
-    after_import("gradfold._client.client", _report_python)
     loaders.protect_fork_server()
     after_import("transformers.trainer", _wrap_train)
     after_import("torch.utils.data.dataloader", functools.partial(loaders.install, _is_in_loop))
-
-
-def _report_python(_: ModuleType) -> None:
-    """A Python that only prepares the data of a program in C does not count."""
-    _create(Report.PYTHON.value)
 
 
 def _wrap_train(library: ModuleType) -> None:

@@ -542,7 +542,7 @@ def three_gpus(monkeypatch, tmp_path, caplog):
     "preparation, training",
     [
         ("touch preparing; await go", "python loop.py"),
-        ("python -c pass; touch preparing; await go", C_WORKER),
+        ("python -c 'import gradfold'; gradfoldctl jobs; touch preparing; await go", C_WORKER),
         ("python in_train.py", "python loop.py"),
     ],
     ids=["shell before Python", "Python before C", "within train()"],

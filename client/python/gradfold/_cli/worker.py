@@ -71,16 +71,12 @@ class Worker:
     def has_reported(self, report: Report) -> bool:
         return os.path.exists(worker_command.report_path(self.reports, self.number, report))
 
-    def has_reached_loop(self, presence: Presence) -> bool:
-        """The call of train() is too early, because a Trainer may prepare its data after it."""
-        if self.has_reported(Report.LOOP_OPENED) or self.has_reported(Report.FINISHED):
-            return True
-        # Of a program in C, the command sees just its client and the job. The job alone proves
-        # nothing: another machine may have begun it while a shell script here unpacks the data.
-        is_c_program = self.has_reported(Report.CLIENT) and not self.has_reported(Report.PYTHON)
-        if not is_c_program:
-            return False
-        return presence.has_result() is not None
+    def has_reached_loop(self) -> bool:
+        """The call of train() is too early, because a Trainer may prepare its data after it.
+
+        That the job exists proves nothing either: another machine may have begun it.
+        """
+        return self.has_reported(Report.JOINED) or self.has_reported(Report.FINISHED)
 
     def is_training(self) -> bool:
         has_begun = self.has_reported(Report.BEGUN) or self.has_reported(Report.LOOP_OPENED)
@@ -364,9 +360,9 @@ def _supervised(
                 worker.process.wait()
 
 
-def _warn_if_without_job(first: Worker, presence: Presence, has_others: bool) -> None:
+def _warn_if_without_job(first: Worker, has_others: bool) -> None:
     """A script without a Trainer or a loop would train by itself for hours, on each machine."""
-    if first.has_reported(Report.BEGUN) or first.has_reached_loop(presence):
+    if first.has_reported(Report.BEGUN) or first.has_reached_loop():
         return
     message = (
         f"{first.name} has not joined the job yet. That is normal if it is still loading its model "
@@ -452,7 +448,7 @@ def _run_workers(
         while running:
             if time.monotonic() > warning_time:
                 if first in running:
-                    _warn_if_without_job(first, presence, bool(waiting))
+                    _warn_if_without_job(first, bool(waiting))
                 warning_time = math.inf
             try:
                 check(running)
@@ -474,7 +470,7 @@ def _run_workers(
                 else:
                     has_result = True
             # This follows poll(), so a first worker that has just failed in its loop is replaced.
-            if waiting and first.has_reached_loop(presence):
+            if waiting and first.has_reached_loop():
                 others = [start(*place) for place in waiting]
                 workers += others
                 running += others

@@ -1,4 +1,4 @@
-#include "lib/worker_report.h"
+#include "elastic/worker_report.h"
 
 #include <fcntl.h>
 #include <limits.h>
@@ -6,14 +6,14 @@
 #include <stdlib.h>
 #include <unistd.h>
 
-void worker_report_client(void)
+void worker_report_joined(void)
 {
     const char *directory = getenv("GRADFOLD_WORKER_REPORTS");
     const char *number = getenv("GRADFOLD_WORKER_NUMBER");
     if (directory == NULL || number == NULL)
         return;
     char path[PATH_MAX];
-    const int length = snprintf(path, sizeof path, "%s/%s.client", directory, number);
+    const int length = snprintf(path, sizeof path, "%s/%s.joined", directory, number);
     if (length < 0 || (size_t)length >= sizeof path)
         return;
     /* Without the report, this worker still trains, and the command logs that it waits. */
