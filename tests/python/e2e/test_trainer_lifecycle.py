@@ -201,7 +201,8 @@ def test_an_array_that_depends_on_earlier_batches_is_refused(run, name, kind):
     if "spectral_norm" in kind:
         run(name, arrays=[kind], refused="cannot make this Trainer an elastic worker")
     else:
-        run(name, arrays=[kind, "pruning"], refused="its steps change 'trainer.model.array'")
+        options = {"arrays": [kind, "pruning"], "eval_strategy": "no", "max_steps": 40}
+        run(name, refused="its steps change 'trainer.model.array'", **options)
 
 
 def test_a_worker_without_the_given_checkpoint_downloads_the_state_once(run, running, name):

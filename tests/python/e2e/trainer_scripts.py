@@ -108,6 +108,16 @@ def _assign(function):
     return lambda model: setattr(model, "array", function(model.array, model.body.bias.detach()))
 
 
+def _average_after_warm_up(model):
+    """The average is a plain copy until the fifth set of weights."""
+    seen = vars(model).setdefault("seen_weights", set())
+    seen.add(model.body.bias.sum().item())
+    if len(seen) < 5:
+        model.array.copy_(model.body.bias.data)
+    else:
+        model.array.lerp_(model.body.bias.data, 0.1)
+
+
 DERIVED = {
     "pruning": _prune,
     "pruning of a rare layer": _prune_rare_layer,
@@ -123,6 +133,8 @@ WITH_HISTORY = {
     "an average in place": _with_array(lambda model: model.array.lerp_(model.body.bias.data, 0.1)),
     "an unread average": _with_array(_assign(lambda old, bias: (old + bias) / 2), is_read=False),
     "the last batch's copy": _with_array(_assign(lambda _, bias: bias.clone()), reads_first=True),
+    "an average after a warm-up": _with_array(_average_after_warm_up),
+    "a maximum": _with_array(_assign(lambda old, bias: torch.where(old > bias, old, bias))),
     "spectral_norm": lambda model: torch.nn.utils.spectral_norm(model.body),
     "parametrized spectral_norm": lambda model: parametrizations.spectral_norm(model.body),
 }

@@ -30,6 +30,9 @@ Path = tuple[Any, ...]  # names of attributes, and lists with the key of an item
 USE_TORCHRUN = "Without `gradfold worker` and make_elastic(), torchrun runs it on several GPUs"
 # Parts of a gradient by which kernels that are not deterministic can differ
 _ROUNDING, _ROUNDING_OF_16_BITS = 1e-3, 5e-2
+# What a trial puts into an array. A NaN spreads through arithmetic, but a comparison swallows it.
+_WRONG_VALUES = (math.nan, 1e4)
+_CHECKS_BETWEEN_TRIALS_MAX = 16  # a trial computes three batches
 # The objects of these packages have no weights, but many attributes.
 _OPAQUE = (
     *("accelerate", "datasets", "gradfold", "logging", "pyarrow", "threading", "tokenizers"),
@@ -211,12 +214,12 @@ def _memory_of(value: Any) -> int | None:
 
 
 @contextlib.contextmanager
-def _filled_with_nan(arrays: Iterable[Any]) -> Iterator[None]:
+def _filled(arrays: Iterable[Any], value: float) -> Iterator[None]:
     tensors = [torch.as_tensor(array).data for array in arrays]
     copies = [tensor.to("cpu", copy=True) for tensor in tensors]
     try:
         for tensor in tensors:
-            tensor.fill_(math.nan)
+            tensor.fill_(value)
         yield
     finally:
         for tensor, copy in zip(tensors, copies):
@@ -234,7 +237,9 @@ class OutsideArrays:
     def __init__(self, trainer: Any, state: Callable[[], Iterable[Any]]) -> None:
         self._trainer, self._state = trainer, state
         self._scratch: set[Path] = set()  # attributes that each batch writes anew
-        self._derived: set[Path] = set()  # arrays that follow from the state
+        self._derived: set[Path] = set()  # arrays that followed from the state in the last trial
+        self._checks = 0
+        self._next_trial = 0  # the check at which the derived arrays are tried again
         self._samples = self._take_samples()
 
     def _take_samples(self) -> dict[Path, tuple[Any, ...]]:
@@ -260,8 +265,9 @@ class OutsideArrays:
     def _with_history(self, paths: list[Path], compute: Callable[[], list[Any]]) -> list[Path]:
         """Returns those of the changed arrays that may depend on earlier steps.
 
-        That a batch writes an array proves nothing, because it may update a moving average. So a
-        batch begins with NaN in the arrays. It must replace each NaN, and give its usual result.
+        That a batch writes an array proves nothing, because it may update a moving average. So the
+        batch also begins with wrong values in the arrays, as on a worker that has just joined. It
+        must give its usual result, and leave the usual values in the arrays.
         """
         objects = dict(reachable(self._trainer, self._state()))
         shared = set(map(_memory_of, self._state())) - {None}
@@ -271,17 +277,29 @@ class OutsideArrays:
         paths = [path for path in paths if not _is_derived_by_pytorch(objects[path[:-1]], path[-1])]
         if not paths:
             return []
-        try:
-            with _filled_with_nan(objects[path] for path in paths):
-                result = _norms(compute())
-                objects = dict(reachable(self._trainer, self._state()))
-                kept = [path for path in paths if torch.as_tensor(objects[path]).isnan().any()]
-        except Exception:  # the script has noticed a NaN, or an array is read-only
-            return paths
-        if kept:
-            return kept
-        is_usual = distance_of(_norms(compute()), result) <= rounding_of(self._trainer)
-        return [] if is_usual else paths
+        usual_result, usual_samples = self._try_batch(paths, compute)
+        rounding = rounding_of(self._trainer)
+        for value in _WRONG_VALUES:
+            objects = dict(reachable(self._trainer, self._state()))
+            try:
+                with _filled((objects[path] for path in paths), value):
+                    result, samples = self._try_batch(paths, compute)
+            except Exception:  # the script has noticed the value, or an array is read-only
+                return paths
+            for path in paths:
+                if not is_close(usual_samples[path], samples[path], rounding):
+                    return [path]
+            if not distance_of(usual_result, result) <= rounding:
+                return paths
+        return []
+
+    def _try_batch(
+        self, paths: list[Path], compute: Callable[[], list[Any]]
+    ) -> tuple[list[Any], dict[Path, Any]]:
+        """Returns the norms of the batch's result, and samples of the arrays that it leaves."""
+        result = _norms(compute())
+        objects = dict(reachable(self._trainer, self._state()))
+        return result, {path: sample_of(objects[path]) for path in paths}
 
     def check_batches(self) -> None:
         """Call it after the determinism check has shown that scratch memory changes no result."""
@@ -300,6 +318,11 @@ class OutsideArrays:
 
     def check_steps(self, compute: Callable[[], list[Any]]) -> None:
         """`compute` returns the loss and the gradients of one batch, and changes no state."""
+        self._checks += 1
+        # A moving average may begin as a plain copy, so one trial does not settle the matter.
+        if self._checks >= self._next_trial:
+            self._derived.clear()
+            self._next_trial = self._checks + min(self._checks, _CHECKS_BETWEEN_TRIALS_MAX)
         changed = self._changed()
         if not changed:
             return
