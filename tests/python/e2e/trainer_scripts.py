@@ -118,6 +118,12 @@ def _average_after_warm_up(model):
         model.array.lerp_(model.body.bias.data, 0.1)
 
 
+def _fill_cache_after_update(model):
+    if vars(model).get("cached_version") != model.body.bias._version:
+        model.cached_version = model.body.bias._version
+        model.array = model.body.bias.detach().clone()
+
+
 DERIVED = {
     "pruning": _prune,
     "pruning of a rare layer": _prune_rare_layer,
@@ -125,6 +131,7 @@ DERIVED = {
     "parametrized weight_norm": lambda model: parametrizations.weight_norm(model.body),
     "a new array": _with_array(_assign(lambda _, bias: bias.clone())),
     "an array in place": _with_array(lambda model: model.array.data.copy_(model.body.bias)),
+    "a cache": _with_array(_fill_cache_after_update),
     "a view": _with_array(_assign(lambda _, bias: bias[:])),
 }
 WITH_HISTORY = {

@@ -31,8 +31,8 @@ USE_TORCHRUN = "Without `gradfold worker` and make_elastic(), torchrun runs it o
 # Parts of a gradient by which kernels that are not deterministic can differ
 _ROUNDING, _ROUNDING_OF_16_BITS = 1e-3, 5e-2
 # What a trial puts into an array. A NaN spreads through arithmetic, but a comparison swallows it.
-_WRONG_VALUES = (math.nan, 1e4)
-_CHECKS_BETWEEN_TRIALS_MAX = 16  # a trial computes three batches
+_WRONG_VALUES = (math.nan, 1e4, -1e4)
+_CHECKS_BETWEEN_TRIALS_MAX = 16  # a trial computes four batches
 # The objects of these packages have no weights, but many attributes.
 _OPAQUE = (
     *("accelerate", "datasets", "gradfold", "logging", "pyarrow", "threading", "tokenizers"),
@@ -255,7 +255,6 @@ class OutsideArrays:
             and before[path][0] == shape
             and before[path][1] != elements
             and _owner(path) not in self._scratch
-            and path not in self._derived
         ]
 
     def _saved_with_model(self, paths: list[Path]) -> list[Path]:
@@ -281,13 +280,18 @@ class OutsideArrays:
         rounding = rounding_of(self._trainer)
         for value in _WRONG_VALUES:
             objects = dict(reachable(self._trainer, self._state()))
+            paths = [path for path in paths if sample_of(objects.get(path))]
             try:
                 with _filled((objects[path] for path in paths), value):
+                    wrong_samples = {path: sample_of(objects[path]) for path in paths}
                     result, samples = self._try_batch(paths, compute)
             except Exception:  # the script has noticed the value, or an array is read-only
                 return paths
             for path in paths:
-                if not is_close(usual_samples[path], samples[path], rounding):
+                # A router may no longer send this batch to an expert that has passed a trial.
+                is_skipped = path in self._derived and samples[path] == wrong_samples[path]
+                is_usual = samples[path] and is_close(usual_samples[path], samples[path], rounding)
+                if not is_usual and not is_skipped:
                     return [path]
             if not distance_of(usual_result, result) <= rounding:
                 return paths
@@ -297,9 +301,11 @@ class OutsideArrays:
         self, paths: list[Path], compute: Callable[[], list[Any]]
     ) -> tuple[list[Any], dict[Path, Any]]:
         """Returns the norms of the batch's result, and samples of the arrays that it leaves."""
+        # As after a load, a cache that watches the weights must be filled again.
+        torch.autograd.graph.increment_version(list(self._trainer.model.parameters()))
         result = _norms(compute())
         objects = dict(reachable(self._trainer, self._state()))
-        return result, {path: sample_of(objects[path]) for path in paths}
+        return result, {path: sample_of(objects.get(path)) for path in paths}
 
     def check_batches(self) -> None:
         """Call it after the determinism check has shown that scratch memory changes no result."""
@@ -316,14 +322,15 @@ class OutsideArrays:
             if path not in before or not is_close(before[path], sample, _ROUNDING)
         }
 
-    def check_steps(self, compute: Callable[[], list[Any]]) -> None:
+    def check_steps(self, compute: Callable[[], list[Any]], is_last: bool) -> None:
         """`compute` returns the loss and the gradients of one batch, and changes no state."""
+        changed = self._changed()
         self._checks += 1
         # A moving average may begin as a plain copy, so one trial does not settle the matter.
-        if self._checks >= self._next_trial:
-            self._derived.clear()
+        if self._checks >= self._next_trial or is_last:
             self._next_trial = self._checks + min(self._checks, _CHECKS_BETWEEN_TRIALS_MAX)
-        changed = self._changed()
+        else:
+            changed = [path for path in changed if path not in self._derived]
         if not changed:
             return
         for path in self._with_history(changed, compute):

@@ -345,12 +345,12 @@ class Worker:
         self._trainer.model.train()
         self._trainer.optimizer.train()
 
-    def _check_steps(self) -> None:
+    def _check_steps(self, is_last: bool = False) -> None:
         checks.check_trained_weights(self._trainer, self._weights.values())
         if self._has_evaluated or self._is_lost:
             self._outside.accept_changes()
         else:
-            self._outside.check_steps(self._try_batch)
+            self._outside.check_steps(self._try_batch, is_last)
         self._has_evaluated = False
 
     def _small_state(self) -> list[Any]:
@@ -757,7 +757,7 @@ class Worker:
         if has_line:
             trainer.state.log_history.pop()
         if not (self.has_finished or leaves):
-            self._check_steps()
+            self._check_steps(is_last=True)
             self._take_best_weights()
             loop.finish()
             self.has_finished = True
