@@ -11,8 +11,13 @@ The interpreter needs PyTorch, transformers and gradfold, whose programs must be
 4. The demo fails unless machine B ends with the weights of the undisturbed machine.
 """
 
+import contextlib
+import os
 import re
 import secrets
+import select
+import signal
+import socket
 import sys
 from pathlib import Path
 
@@ -32,6 +37,19 @@ STEPS_BETWEEN_EVALUATIONS = 6  # as in finetune.py
 KILL_STEP = 18
 
 
+def descendants(parent: int) -> list[int]:
+    """Returns the ids of all processes that this process has started, directly or not."""
+    children: dict[int, list[int]] = {}
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):  # the process has just ended
+            after_name = stat.read_bytes().rpartition(b")")[2].split()
+            children.setdefault(int(after_name[1]), []).append(int(stat.parent.name))
+    family = list(children.get(parent, []))
+    for member in family:
+        family += children.get(member, [])
+    return family
+
+
 class Machine:
     """A `gradfold worker` command that shares no files with the other machines."""
 
@@ -46,6 +64,30 @@ class Machine:
         self.process: Process = cluster.start(
             *command, CUDA_VISIBLE_DEVICES="", OMP_NUM_THREADS="1", **variables
         )
+        cluster.wait_until(
+            lambda: "starting the worker" in self.process.output(), f"{name}'s start"
+        )
+        # The server and the worker have sessions of their own, and the server outlives the command.
+        # A handle still names its process then, whereas an id may have gone to a stranger.
+        self._handles: list[int] = []
+        self._note_descendants()
+        cluster.stack.callback(self.power_off)
+
+    def _note_descendants(self) -> None:
+        for process_id in descendants(self.process.child.pid):
+            with contextlib.suppress(ProcessLookupError):
+                self._handles.append(os.pidfd_open(process_id))
+
+    def power_off(self) -> None:
+        """Kills the command, its server and its worker, and waits until they have ended."""
+        if self.process.child.poll() is None:
+            self._note_descendants()
+            self.process.child.kill()
+        for handle in self._handles:
+            with contextlib.suppress(ProcessLookupError):
+                signal.pidfd_send_signal(handle, signal.SIGKILL)
+        for handle in self._handles:
+            select.select([handle], [], [])
 
     def accuracies(self) -> dict[int, str]:
         """Returns the test accuracies that the script has printed so far, by step."""
@@ -54,9 +96,6 @@ class Machine:
 
     def newest_step(self) -> int:
         return max(self.accuracies(), default=-1)
-
-    def has_ended(self) -> bool:
-        return self.process.child.poll() == 0
 
     def last_line(self, beginning: str) -> str:
         lines = self.process.output().splitlines()
@@ -74,10 +113,13 @@ def show_evaluations(cluster: Cluster, machines: list[Machine], first: int, last
 
 
 def wait_for_step(cluster: Cluster, machines: list[Machine], step: int) -> None:
-    def has_passed(machine: Machine) -> bool:
-        return machine.newest_step() >= step or machine.has_ended()
+    def have_passed() -> bool:
+        newest_steps = [machine.newest_step() for machine in machines]
+        if len(machines) > 1 and max(newest_steps) == STEPS:
+            raise DemoError("the training has ended before the kill. Try it on an idle computer")
+        return min(newest_steps) >= step
 
-    cluster.wait_until(lambda: all(map(has_passed, machines)), f"step {step}")
+    cluster.wait_until(have_passed, f"step {step}")
 
 
 def train_undisturbed(cluster: Cluster) -> Machine:
@@ -92,17 +134,19 @@ def train_with_a_kill(cluster: Cluster) -> Machine:
     """Returns the machine that has survived."""
     print("Machines A and B share the batches of each step")
     secret = secrets.token_hex(16)
-    address = f"{LOOPBACK}:{reserve_port()}"
+    port = reserve_port()
+    address = f"{LOOPBACK}:{port}"
     first = Machine(cluster, "A", f"--listen={address}", GRADFOLD_SECRET=secret)
-    cluster.wait_until(lambda: "started a server" in first.process.output(), "machine A's server")
     # These are the settings of the join command, with another port for the same computer.
     second = Machine(
         cluster, "B", f"--listen={LOOPBACK}:0", GRADFOLD_SECRET=secret, GRADFOLD_SERVER=address
     )
     show_evaluations(cluster, [first, second], 0, KILL_STEP)
-    if first.newest_step() == STEPS:
-        raise DemoError("machine A has finished before B could join. Try it on an idle computer")
+    first.power_off()
     cluster.kill(first.process)
+    with socket.socket() as probe:
+        if probe.connect_ex((LOOPBACK, port)) == 0:
+            raise DemoError("machine A's server has survived. This is a bug: please report it")
     print("    kill -9 machine A and its server")
     show_evaluations(cluster, [second], KILL_STEP + STEPS_BETWEEN_EVALUATIONS, STEPS)
     cluster.join([second.process])

@@ -59,8 +59,8 @@ class Process:
                 preexec_fn=die_with_parent,
             )
 
-    def stop(self) -> None:
-        self.child.terminate()
+    def stop(self, signal_number: int = signal.SIGTERM) -> None:
+        self.child.send_signal(signal_number)
         self.child.wait()
 
     def output(self) -> str:
@@ -85,9 +85,8 @@ class Cluster:
         return process
 
     def kill(self, process: Process) -> None:
-        """Kills a process and its children. wait_until() does not treat that as a failure."""
-        os.killpg(process.child.pid, signal.SIGKILL)
-        process.child.wait()
+        """Kills a process permanently. wait_until() does not treat that as a failure."""
+        process.stop(signal.SIGKILL)
         self.processes.remove(process)
 
     def wait_until(self, condition: Callable[[], bool], subject: str) -> None:
