@@ -170,6 +170,8 @@ bool layout_set_rounding(struct loop_job *job, struct layout *layout, const gf_l
             slice->rounding = layout->rounding;
             layout->hash = xxh3(&layout->hash, sizeof layout->hash, slice->array);
             rounded_bytes += slice->bytes;
+        } else if (!dtype_is_float((enum dtype)array->dtype)) {
+            rounded_bytes += slice->bytes; /* the program has rounded them, as local steps do */
         }
     }
     if (2 * rounded_bytes < all_bytes)

@@ -31,7 +31,7 @@ def main() -> None:
     loop = gradfold.ElasticLoop(None, job, state, local.like, REPLICAS, local_steps=LOCAL_STEPS)
     for number in loop.steps(OUTER_STEPS):
         for index in loop.microbatches():
-            with local.replica() as replica:
+            with local.replica(index) as replica:
                 for step in range(number * LOCAL_STEPS, (number + 1) * LOCAL_STEPS):
                     torch.manual_seed(step * REPLICAS + index)  # for the batch and the dropout
                     images, labels = training[torch.randint(len(training), (BATCH_SIZE,))]

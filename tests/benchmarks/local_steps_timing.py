@@ -25,6 +25,9 @@ TRAINED_PARAMETERS, LARGE_PARAMETERS = 196_608, 42_000_000
 PUSH_SECONDS = 2e-9 * LARGE_PARAMETERS  # both are from docs/slow-links.md, on rounding
 MEAN_SECONDS = 43e-9 * LARGE_PARAMETERS
 TRAINING_STEPS = 2000
+STEP_SECONDS = 5.3  # on one GPU
+SPEED = 4  # time runs so much faster: sleeps are shorter, and links are faster
+OUTER_STEP_SECONDS_MAX = 60  # a run that takes longer on average hangs
 WARM_UP_JOB_STEPS = 5  # the job spreads over the servers after 4, and the next step is slow
 
 
@@ -32,9 +35,8 @@ WARM_UP_JOB_STEPS = 5  # the job spreads over the servers after 4, and the next 
 class Setting:
     title: str
     mbit: float
-    step_seconds: float  # on one GPU
-    run_seconds: float  # after these, the measurement ends
-    speed: float  # time runs so much faster: sleeps are shorter, and links are faster
+    local_steps: int
+    outer_steps: int  # after these, the measurement ends
 
 
 def start(cluster, machines, options):
@@ -50,7 +52,23 @@ def save_status(machine):
         machine.log.with_name("status.txt").write_text(status, "utf-8")
 
 
-def measure(setting, local_steps, baseline, model, logs):
+def bytes_of_outer_steps(machines, setting):
+    """Waits for the last outer step. Returns the bytes that all links have carried after each."""
+    deadline = time.monotonic() + setting.outer_steps * OUTER_STEP_SECONDS_MAX
+    carried = {}
+    while max(carried, default=0) < setting.outer_steps * setting.local_steps:
+        time.sleep(0.2)
+        assert time.monotonic() < deadline, f"the training hangs: see {machines[0].log}"
+        for machine in machines:
+            assert not machine.has_ended(), f"the command has ended: see {machine.log}"
+        steps = [step for machine in machines for step, _ in machine.step_times()]
+        newest = max(steps, default=0)
+        if newest % setting.local_steps == 0 and newest not in carried:
+            carried[newest] = sum(machine.carried_bytes() for machine in machines)
+    return sorted(carried.items())
+
+
+def measure(setting, baseline, model, logs):
     """Returns the time of each step since the start, and the steps that have read the state.
 
     Args:
@@ -61,17 +79,18 @@ def measure(setting, local_steps, baseline, model, logs):
     variables = variables_of(harness.ROOT, harness.BUILD)
     if baseline:
         variables = variables_of(baseline, baseline / "build/release")
+    local_steps = setting.local_steps
     options = ["--rounding", "fine", "--local-steps", str(local_steps)]
     shutil.rmtree(logs, ignore_errors=True)
     logs.mkdir()
     gate = logs / "gate"
-    sleeps = setting.step_seconds / STEP_BATCHES, PUSH_SECONDS, MEAN_SECONDS
+    sleeps = STEP_SECONDS / STEP_BATCHES, PUSH_SECONDS, MEAN_SECONDS
     with members.Cluster(logs, variables=variables) as cluster:
         cluster.program = [sys.executable, HERE / "sleeping_gpu.py", gate]
-        cluster.program += [seconds / setting.speed for seconds in sleeps]
+        cluster.program += [seconds / SPEED for seconds in sleeps]
         cluster.program += [HERE / "lora_script.py", model, TRAINING_STEPS]
         machines = [cluster.add() for _ in range(MACHINES)]
-        mbit = setting.mbit * setting.speed * TRAINED_PARAMETERS / LARGE_PARAMETERS
+        mbit = setting.mbit * SPEED * TRAINED_PARAMETERS / LARGE_PARAMETERS
         for machine in machines:
             machine.limit_link(mbit, queue_ms=100)
         start(cluster, machines, options)
@@ -79,10 +98,7 @@ def measure(setting, local_steps, baseline, model, logs):
             machine.wait_until(lambda machine=machine: "ready\n" in machine.output(), "the imports")
         gate.touch()
         begin = time.monotonic()
-        while time.monotonic() < begin + setting.run_seconds / setting.speed:
-            time.sleep(1)
-            for machine in machines:
-                assert not machine.has_ended(), f"the command has ended: see {machine.log}"
+        carried = bytes_of_outer_steps(machines, setting)
         reports = sorted(report for machine in machines for report in machine.step_times())
         outer_step_reports = [(step, end) for step, end in reports if step % local_steps == 0]
         ends = dict(
@@ -91,9 +107,9 @@ def measure(setting, local_steps, baseline, model, logs):
         outputs = "".join(machine.output() for machine in machines)
         save_status(machines[0])
         return {
-            "steps": sorted((step, (end - begin) * setting.speed) for step, end in ends.items()),
+            "steps": sorted((step, (end - begin) * SPEED) for step, end in ends.items()),
             "checkpoints": sorted(set(map(int, re.findall(r"^state (\d+)$", outputs, re.M)))),
-            "bytes": [machine.carried_bytes() for machine in machines],
+            "bytes": carried,
             "load": os.getloadavg()[1],
         }
 
@@ -119,3 +135,10 @@ def median_step(run):
     return statistics.median(
         (end - begin) / (step - earlier) for (earlier, begin), (step, end) in zip(steps, steps[1:])
     )
+
+
+def median_bytes(run):
+    """Returns the bytes of a steady outer step on all links, at the size of the small LoRA."""
+    (first_step, _), *_ = steady_steps(run)
+    totals = [total for step, total in run["bytes"] if step >= first_step]
+    return statistics.median(after - before for before, after in zip(totals, totals[1:]))

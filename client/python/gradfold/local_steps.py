@@ -11,20 +11,26 @@ has the same bits for any workers and faults. docs/slow-links.md says when it pa
    Adafactor (Shazeer and Stern, arXiv 1804.04235). Only those means travel.
 4. All workers apply the replicas' mean change with Nesterov's momentum, which takes the place of
    the script's first moment.
+5. With rounding, a replica pushes the change of a matrix as whole numbers. A step of Adam without
+   momentum is about as large as its learning rate, so the rates give all replicas the same unit.
 """
 
 import contextlib
 import copy
 import inspect
 import math
+import os
 import warnings
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 
+from gradfold import errors
 from gradfold._elastic import outer_step_limits
 from gradfold._torch_utils import optimizers
+from gradfold._util import env
 
 __all__ = ["LocalSteps", "Replica"]
 
@@ -32,6 +38,45 @@ _OUTER_MOMENTUM = 2 / 3  # 0.5 learns less from scratch, and 0.75 learns less in
 # The outer momentum triples each change, and a quarter of the batch halves Adam's mean step. So
 # with this share of the learning rate, four replicas move about as far as the plain script.
 _RATE_SHARE = 0.7
+
+# The unit, as a share of the expected spread of a replica's change. With 1, a full fine-tuning
+# needed clearly more steps than without rounding. Each halving costs one bit for each weight.
+_UNIT_SHARE = 0.7
+# In units. At this spread, rounding to the nearest keeps 91 % of a small bias in Gaussian noise.
+_NEAREST_SPREAD_MIN = 0.4
+_UNITS_MAX = 2**24  # in a change. float32 has all whole numbers up to here
+_UNIT_MIN = 2**-22  # so a script can change a weight by up to 4, even if all rates are 0
+# The loop rounds a mean of integers. A mean of multiples of 12 is exact for up to four replicas.
+_CODES_PER_UNIT = 12
+# Small changes of both signs then differ only in their lowest byte, so the other three cost almost
+# nothing after the lossless compression. That also holds for a sum of up to four replicas.
+_CODE_OF_ZERO = 100
+
+
+def _encode(change: torch.Tensor, unit: float, seed: int) -> torch.Tensor:
+    """Rounds a change to whole units, and returns their codes as int32. Overwrites `change`."""
+    units = change.div_(unit)
+    largest = units.abs().max().item() if units.numel() else 0
+    if not math.isfinite(largest):
+        raise errors.NonFinite("cannot push a replica: a weight's change is NaN or infinite")
+    if largest >= _UNITS_MAX:
+        raise errors.OutOfRange(
+            f"cannot round a replica's change of {largest * unit:.3g}: the learning rates explain "
+            f"only about {unit:.3g}. Train without rounding"
+        )
+    # Rounding to the nearest unit adds half as much variance as stochastic rounding. But it would
+    # stop a matrix whose steps are far below their rate, as after a fall of the gradients.
+    if units.square().mean() >= _NEAREST_SPREAD_MIN**2:
+        units.round_()
+    else:
+        generator = torch.Generator(units.device).manual_seed(seed)
+        draws = torch.rand(units.shape, generator=generator, dtype=units.dtype, device=units.device)
+        units.add_(draws).floor_()
+    return units.int().mul_(_CODES_PER_UNIT).add_(_CODE_OF_ZERO)
+
+
+def _decode(codes: torch.Tensor, unit: float, dtype: torch.dtype) -> torch.Tensor:
+    return (codes - _CODE_OF_ZERO).to(dtype).mul_(unit / _CODES_PER_UNIT)
 
 
 def _factors_of(moment: torch.Tensor) -> list[torch.Tensor]:
@@ -158,6 +203,7 @@ class Replica:
         self._groups = _trained_weights(optimizer)
         pairs = zip(self._groups.items(), state["second_moments"], strict=True)
         self._weights = [_LocalWeight(weight, group, factors) for (weight, group), factors in pairs]
+        self._squared_rates = [0.0] * len(self._weights)  # for each weight, the sum over its steps
 
     @torch.no_grad()
     def step(self) -> None:
@@ -168,16 +214,31 @@ class Replica:
         self.steps += any(weight.grad is not None for weight in self._groups)
         for weight in self._weights:
             weight.step(self._shared_steps + self.steps)
+        for number, group in enumerate(self._groups.values()):
+            self._squared_rates[number] += float(group["lr"]) ** 2
         _step_scheduler(self._scheduler)
 
     @torch.no_grad()
-    def _end(self) -> None:
+    def _end(self) -> dict[str, Any]:
         """Frees each weight's memory before it takes more for the next."""
-        self.result = {"changes": [], "second_moments": []}
+        result: dict[str, Any] = {"changes": [], "second_moments": []}
         while self._weights:
             change, factors = self._weights.pop(0).end()
-            self.result["changes"].append(change)
-            self.result["second_moments"].append(factors)
+            result["changes"].append(change)
+            result["second_moments"].append(factors)
+        return result
+
+    def _round(self, result: dict[str, Any], index: int) -> None:
+        """Replaces the changes of the matrices with whole numbers, and adds their units."""
+        spreads = [_RATE_SHARE * math.sqrt(squares) for squares in self._squared_rates]
+        sizes = [max(_UNIT_SHARE * spread, _UNIT_MIN) for spread in spreads]
+        units = torch.tensor(sizes, dtype=torch.float32, device="cpu")
+        changes = result["changes"]
+        for number, unit in enumerate(units.tolist()):
+            if changes[number].dim() >= 2:
+                seed = zlib.crc32(f"{self._shared_steps} {index} {number}".encode())
+                changes[number] = _encode(changes[number], unit, seed)
+        result["units"], result["inverse_units"] = units, 1 / units
 
 
 class LocalSteps:
@@ -188,7 +249,7 @@ class LocalSteps:
         loop = gradfold.ElasticLoop(None, "job", state, local.like, 4, local_steps=8)
         for number in loop.steps(100):
             for index in loop.microbatches():
-                with local.replica() as replica:
+                with local.replica(index) as replica:
                     for step in range(8):
                         loss_of(model, batch(number * 8 + step, index)).backward()
                         replica.step()
@@ -204,6 +265,9 @@ class LocalSteps:
         optimizer: A `torch.optim.Adam` or `AdamW`. Only its weights and options are used, and
             its beta1 is ignored. Do not call its `step()`.
         scheduler: Sets the optimizer's rate for each local step, or None.
+        rounding: With "fine" or "coarse", which are the same here, a replica pushes the change of
+            each matrix as whole numbers. All replicas of an outer step must then make their steps
+            with the same learning rates. None takes $GRADFOLD_ROUNDING, or else "off".
 
     Attributes:
         like: The shapes and dtypes of what a replica pushes, for `ElasticLoop`.
@@ -211,20 +275,44 @@ class LocalSteps:
     Raises:
         TypeError: The optimizer is of a different class, or has hooks or `amsgrad`. Or the
             scheduler follows a metric.
+        ValueError: `rounding` is invalid.
     """
 
-    def __init__(self, optimizer: torch.optim.Optimizer, scheduler: Any = None) -> None:
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        scheduler: Any = None,
+        *,
+        rounding: str | None = None,
+    ) -> None:
+        rounding = rounding or os.environ.get(env.ROUNDING) or "off"
+        if rounding not in ("off", "coarse", "fine"):
+            raise ValueError(f'rounding is {rounding!r}, but must be "off", "coarse" or "fine"')
         for objection in _objections(optimizer, scheduler):
             raise TypeError(f"cannot make local steps: {objection}, or train without local steps")
         self._optimizer, self._scheduler = optimizer, scheduler
         self._weights = list(_trained_weights(optimizer))
+        self._is_rounded = rounding != "off"
         self._steps = 0
         self._velocities = [
             weight.new_zeros(weight.shape, dtype=torch.promote_types(weight.dtype, torch.float32))
             for weight in self._weights
         ]
         self._second_moments = [_factors_of(torch.zeros_like(each)) for each in self._velocities]
-        self.like = {"changes": self._velocities, "second_moments": self._second_moments}
+        self.like: dict[str, Any] = {
+            "changes": [self._like_change(velocity) for velocity in self._velocities],
+            "second_moments": self._second_moments,
+        }
+        if self._is_rounded:
+            units = torch.ones(len(self._weights), dtype=torch.float32, device="cpu")
+            self.like |= {"units": units, "inverse_units": units}
+
+    def _like_change(self, velocity: torch.Tensor) -> torch.Tensor:
+        if not self._is_rounded or velocity.dim() < 2:
+            return velocity
+        if velocity.dtype == torch.float32:
+            return velocity.view(torch.int32)  # only its shape and dtype count, so it shares memory
+        return torch.zeros_like(velocity, dtype=torch.int32)
 
     def state_dict(self) -> dict[str, Any]:
         return {
@@ -252,9 +340,17 @@ class LocalSteps:
                 factor.copy_(new)
 
     @contextlib.contextmanager
-    def replica(self) -> Iterator[Replica]:
+    def replica(self, index: int) -> Iterator[Replica]:
         """Within the block, the model has the replica's weights. At its end, the weights, the rate
-        and the scheduler are as before, and the replica has its `result`."""
+        and the scheduler are as before, and the replica has its `result`.
+
+        Args:
+            index: The micro-batch, from `loop.microbatches()`. It seeds the rounding.
+
+        Raises:
+            NonFinite: With rounding, a change has a NaN or an infinity.
+            OutOfRange: With rounding, a change is 2**24 times as large as the rates explain.
+        """
         groups, scheduler = self._optimizer.param_groups, self._scheduler
         options = copy.deepcopy([_options_of(group) for group in groups])
         schedule = None if scheduler is None else copy.deepcopy(scheduler.state_dict())
@@ -263,11 +359,28 @@ class LocalSteps:
         try:
             yield replica
         finally:
-            replica._end()
+            result = replica._end()
             if scheduler is not None:
                 scheduler.load_state_dict(schedule)
             for group, saved in zip(groups, options):
                 group.update(saved)
+        if self._is_rounded:
+            replica._round(result, index)
+        replica.result = result
+
+    def _mean_changes(self, mean: Mapping[str, Any]) -> Iterator[torch.Tensor]:
+        if not self._is_rounded:
+            yield from mean["changes"]
+            return
+        # The product of these two means exceeds 1 unless all replicas had the same unit.
+        if (mean["units"] * mean["inverse_units"]).max() > 1 + 1e-5:
+            raise ValueError(
+                "cannot average the rounded replicas: their learning rates or their numbers of "
+                "steps differ. Call replica.step() in each step, also without a gradient"
+            )
+        units = mean["units"].tolist()
+        for change, unit, velocity in zip(mean["changes"], units, self._velocities):
+            yield change if change.dim() < 2 else _decode(change, unit, velocity.dtype)
 
     @torch.no_grad()
     def update(self, mean: Mapping[str, Any], steps: int, *, step_scheduler: bool = True) -> None:
@@ -277,8 +390,12 @@ class LocalSteps:
             mean: The mean of the replicas' results, from `loop.mean()`.
             steps: The number of local steps in this outer step.
             step_scheduler: False if the caller moves the scheduler on by these steps.
+
+        Raises:
+            ValueError: With rounding, the replicas have had different learning rates.
         """
-        for weight, velocity, change in zip(self._weights, self._velocities, mean["changes"]):
+        changes = self._mean_changes(mean)
+        for weight, velocity, change in zip(self._weights, self._velocities, changes):
             velocity.mul_(_OUTER_MOMENTUM).add_(change)
             weight.sub_(change + _OUTER_MOMENTUM * velocity)
         self._set_second_moments(mean["second_moments"])

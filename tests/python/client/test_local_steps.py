@@ -76,7 +76,7 @@ def test_outer_steps_agree_with_adam_written_out(kind):
     for first_step in range(0, OUTER_STEPS * STEPS, STEPS):
         results = []
         for index in range(REPLICAS):
-            with local.replica() as replica:
+            with local.replica(index) as replica:
                 for step in range(first_step, first_step + STEPS):
                     for weight in weights:
                         gradient = gradient_of(weight.detach().numpy(), step, index)
@@ -96,7 +96,7 @@ def test_outer_steps_agree_with_adam_written_out(kind):
 def test_steps_below_the_precision_of_bfloat16_add_up():
     weight = torch.ones(4, dtype=torch.bfloat16, requires_grad=True)
     local = local_steps.LocalSteps(torch.optim.Adam([weight], 1e-3))
-    with local.replica() as replica:
+    with local.replica(0) as replica:
         for _ in range(16):
             weight.sum().backward()
             replica.step()
@@ -111,7 +111,7 @@ def result_of_replica(dtype, edit, listings=1):
     weight = torch.linspace(-1, 1, 9, dtype=dtype).requires_grad_()
     optimizer = torch.optim.AdamW([weight], 0.1)
     optimizer.param_groups[0]["params"] *= listings
-    with local_steps.LocalSteps(optimizer).replica() as replica:
+    with local_steps.LocalSteps(optimizer).replica(0) as replica:
         for _ in range(4):
             weight.sum().backward()
             edit(weight)
@@ -144,17 +144,132 @@ def test_a_weight_that_is_listed_twice_is_trained_once():
     assert once.all()
 
 
+# -- Whole numbers ---------------------------------------------------------------------------------
+
+RATES = 0.01, 0.0001  # of two groups
+LENGTH = 8
+UNITS = [0.7 * RATE_SHARE * rate * LENGTH**0.5 for rate in RATES]
+
+
+def noise(weight, generator):
+    return torch.randn(weight.shape, generator=generator)
+
+
+def changes_of_outer_step(client, job, rounding, replicas, gradient=noise, dtype=torch.float32):
+    """Returns the replicas' mean change of two matrices and a vector, and the last push."""
+    weights = [torch.zeros(shape, dtype=dtype) for shape in [(200, 300), (20, 3, 10), (50,)]]
+    groups = [{"params": weights[:1], "lr": RATES[0]}, {"params": weights[1:], "lr": RATES[1]}]
+    optimizer = torch.optim.Adam(groups, eps=1e-8)
+    for weight in weights:
+        weight.requires_grad_()
+    local = local_steps.LocalSteps(optimizer, rounding=rounding)
+    state = {"weights": weights, "local": local}
+    with gradfold.ElasticLoop(client, job, state, local.like, replicas, rounding=rounding) as loop:
+        for _ in loop.steps(1):
+            for index in loop.microbatches():
+                generator = torch.Generator().manual_seed(index)
+                with local.replica(index) as replica:
+                    for _ in range(LENGTH):
+                        for weight in weights:
+                            weight.grad = gradient(weight, generator).to(dtype)
+                        replica.step()
+                loop.push(index, replica.result)
+            local.update(loop.mean(), LENGTH)
+    return [weight.detach().double() / (1 + MOMENTUM) for weight in weights], replica.result
+
+
+@pytest.mark.parametrize("replicas", [1, 3, 4])
+def test_a_rounded_change_is_the_exact_mean_of_the_nearest_whole_units(
+    client, name, caplog, replicas
+):
+    exact, _ = changes_of_outer_step(client, f"{name}-exact", "off", replicas)
+    rounded, push = changes_of_outer_step(client, name, "fine", replicas)
+    for exact_change, change, unit in zip(exact, rounded, UNITS):
+        assert (change - exact_change).abs().max() < 0.501 * unit
+        whole_units = change * replicas / unit
+        assert (whole_units - whole_units.round()).abs().max() < 1e-4
+        assert whole_units.std() > 0.5
+    assert torch.equal(rounded[2], exact[2])
+    assert (push["changes"][0] >> 8).count_nonzero() == 0  # three bytes are left to the compression
+    assert "rounding applies to less" not in caplog.text
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
+def test_a_matrix_whose_steps_are_far_below_its_rate_still_learns(client, name, dtype):
+    def far_below_epsilon(weight, _):
+        return torch.full(weight.shape, 1e-10)
+
+    arguments = 4, far_below_epsilon, dtype
+    (exact, *_), _ = changes_of_outer_step(client, f"{name}-exact", "off", *arguments)
+    (rounded, *_), _ = changes_of_outer_step(client, name, "coarse", *arguments)
+    assert exact.abs().max() < 0.05 * UNITS[0]
+    assert rounded.mean().item() == pytest.approx(exact.mean().item(), rel=0.05)
+    assert rounded.abs().max() < 0.9 * UNITS[0]  # the replicas draw different random numbers
+    (repeated, *_), _ = changes_of_outer_step(client, f"{name}-again", "coarse", *arguments)
+    assert torch.equal(repeated, rounded)
+
+
+def rounded_matrix(rate):
+    weight = torch.ones(3, 4, requires_grad=True)
+    return weight, local_steps.LocalSteps(torch.optim.Adam([weight], rate), rounding="fine")
+
+
+@pytest.mark.parametrize(
+    "value, error",
+    [(np.nan, gradfold.NonFinite), (np.inf, gradfold.NonFinite), (1e6, gradfold.OutOfRange)],
+)
+def test_a_change_that_has_no_whole_number_is_an_error_and_is_undone(value, error):
+    weight, local = rounded_matrix(1e-3)
+    with pytest.raises(error), local.replica(0) as replica:
+        replica.step()
+        weight.data[1, 2] = value
+    assert replica.result is None
+    assert weight.eq(1).all()
+
+
+def test_a_script_may_change_a_weight_while_all_rates_are_zero():
+    weight, local = rounded_matrix(0.0)
+    with local.replica(0) as replica:
+        replica.step()
+        weight.data.clamp_(max=0.25)
+    local.update(replica.result, 1)
+    assert torch.allclose(weight, torch.tensor(1 - 0.75 * (1 + MOMENTUM)))
+
+
+def test_replicas_with_different_units_are_refused():
+    weight, local = rounded_matrix(1e-3)
+    results = []
+    for steps in 7, 8:
+        with local.replica(steps) as replica:
+            for _ in range(steps):
+                replica.step()
+        results.append(replica.result)
+    with pytest.raises(ValueError, match="numbers of steps differ"):
+        local.update(mean_of(results), 8)
+
+
+def test_the_rounding_of_the_worker_command_is_the_default(monkeypatch):
+    optimizer = torch.optim.Adam([torch.ones(3, 4, requires_grad=True)])
+    monkeypatch.setenv("GRADFOLD_ROUNDING", "fine")
+    assert local_steps.LocalSteps(optimizer).like["changes"][0].dtype == torch.int32
+    assert local_steps.LocalSteps(optimizer, rounding="off").like["changes"][0].is_floating_point()
+
+
+# -- Refusals --------------------------------------------------------------------------------------
+
+
 def test_a_state_of_the_earlier_rule_is_refused():
     local = local_steps.LocalSteps(torch.optim.Adam([torch.ones(2, requires_grad=True)]))
-    saved = {key: value for key, value in local.state_dict().items() if key != "rule"}
+    saved = local.state_dict() | {"rule": 2}
     with pytest.raises(ValueError, match="a different rule"):
         local.load_state_dict(saved)
 
 
 def test_a_job_of_the_earlier_rule_is_refused(client, name):
     weight = np.zeros(1, "f4")
-    gradfold.ElasticLoop(client, name, {"w": weight}, weight, 1, settings="local_steps=8\n").close()
-    with pytest.raises(gradfold.Error, match="version 2 of their rule"):
+    settings = "local_steps=8, with version 2 of their rule\n"
+    gradfold.ElasticLoop(client, name, {"w": weight}, weight, 1, settings=settings).close()
+    with pytest.raises(gradfold.Error, match="version 3 of their rule"):
         gradfold.ElasticLoop(client, name, {"w": weight}, weight, 1, local_steps=8)
 
 

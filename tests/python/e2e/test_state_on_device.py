@@ -15,6 +15,7 @@ from gpus import DEVICE, torch
 import gradfold
 from gradfold import errors
 from gradfold._elastic.device_arrays import DeviceArray
+from gradfold.local_steps import LocalSteps
 
 M_MMAP_THRESHOLD = -3
 WEIGHTS, LARGE, SMALL = 16, 1 << 20, 1 << 13
@@ -227,3 +228,29 @@ def end_on_broken_gpu(address, job):
 
 def test_a_broken_gpu_saves_no_result(address, name):
     assert gpus.call(end_on_broken_gpu, address, name) == 0
+
+
+def train_with_rounded_local_steps(address, job, device):
+    """Returns the changes of a matrix that is rounded to the nearest unit, and of a slow one."""
+    weights = [torch.zeros(300, 1000, device=device, requires_grad=True) for _ in range(2)]
+    local = LocalSteps(torch.optim.Adam(weights, 0.01), rounding="fine")
+    state = {"weights": weights, "local": local}
+    loop = gradfold.ElasticLoop(
+        gradfold.Client(address), job, state, local.like, 2, rounding="fine"
+    )
+    for _ in loop.steps(3):
+        for index in loop.microbatches():
+            with local.replica(index) as replica:
+                weights[0].grad = torch.full_like(weights[0], 1.0)
+                weights[1].grad = torch.full_like(weights[1], 1e-9)  # a tenth of Adam's epsilon
+                replica.step()
+            loop.push(index, replica.result)
+        local.update(loop.mean(), 1)
+    return [weight.mean().item() for weight in weights]
+
+
+def test_rounded_local_steps_on_a_gpu_change_the_weights_as_on_the_cpu(address, name):
+    on_gpu = gpus.call(train_with_rounded_local_steps, address, name, DEVICE)
+    on_cpu = train_with_rounded_local_steps(address, f"{name}-cpu", "cpu")
+    assert on_gpu == pytest.approx(on_cpu, rel=0.02)
+    assert max(on_gpu) < 0

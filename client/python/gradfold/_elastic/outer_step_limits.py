@@ -6,7 +6,7 @@ that. So a training needs several of them. docs/benchmarks.md has the experiment
 
 from gradfold._elastic.log import log_line
 
-RULE = 2  # of the arithmetic in gradfold/local_steps.py. All workers of a job must have the same
+RULE = 3  # of the arithmetic in gradfold/local_steps.py. All workers of a job must have the same
 
 _HARMLESS_OUTER_STEPS = 8
 _OUTER_STEPS_MIN = 3

@@ -189,7 +189,7 @@ class OuterSteps:
         state = self._trainer.state
         losses, norms = [], []
         try:
-            with self.local_steps.replica() as replica:
+            with self.local_steps.replica(index) as replica:
                 for step, batches in enumerate(self._steps, self._first_step):
                     state.global_step = step  # a loss may have a schedule of its own
                     shares = microbatches.split(len(batches), self.replicas)
