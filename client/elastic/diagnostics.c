@@ -191,7 +191,8 @@ static void log_wait_for_training_workers(gf_loop *loop)
     if (!loop_log_once(job, TOPIC_NEXT_CHECKPOINT))
         return;
     loop_log(job, false, "job '%s' is at step %" PRIu64 ". This worker %s its next checkpoint",
-             job->name, loop->work.steps_done, job->has_state ? "waits for" : "joins after");
+             job->name, loop->work.steps_done,
+             job->has_state ? "waits for its other workers, or for" : "joins after");
 }
 
 void diagnose_wait(gf_loop *loop)

@@ -261,6 +261,24 @@ bool placement_is_settled(const struct core *core, const struct worker *asker)
            count_shard_servers(&choice, asker->chunks) <= placement->n_servers;
 }
 
+/* Before the open step: should the job get more servers, once the workers have finished the last? */
+static bool is_growth_due(const struct elastic_job *elastic, const struct server_choice *choice,
+                          uint32_t chunks)
+{
+    const struct coordination *placement = &elastic->placement;
+    const uint64_t done = elastic_job_steps_done(elastic);
+    /* A new placement would drop what the workers have computed, and more servers can wait. */
+    if (placement->started_steps > done)
+        return false;
+    return count_shard_servers(choice, chunks) > placement->n_servers &&
+           done >= placement->base.step + GROWTH_STEPS;
+}
+
+static bool is_patient_with_bystanders(const struct elastic_job *elastic)
+{
+    return elastic_job_steps_done(elastic) < elastic->placement.united_step + LAG_STEPS;
+}
+
 /* A new placement begins empty. That is cheap only when all workers are at the open step,
  * because then none needs an old mean. Sets *choice if it returns true. */
 static bool should_change_servers(const struct core *core, const struct worker *asker,
@@ -282,10 +300,48 @@ static bool should_change_servers(const struct core *core, const struct worker *
         return false;
     if (!keeps_all_servers(placement, choice))
         return true;
-    if (lag == LAG_OF_BYSTANDER && done < placement->united_step + LAG_STEPS)
+    if (lag == LAG_OF_BYSTANDER && is_patient_with_bystanders(elastic))
         return false;
-    return count_shard_servers(choice, chunks) > placement->n_servers &&
-           done >= placement->base.step + GROWTH_STEPS;
+    return is_growth_due(elastic, choice, chunks);
+}
+
+/* Does the worker lack only the update of the last step, for which it needs no other worker? */
+static bool is_about_to_arrive(const struct worker *worker)
+{
+    const bool is_one_behind = worker->position.step + 1 == elastic_job_steps_done(worker->elastic);
+    return is_one_behind && worker_has_position(worker) && worker->want != WANT_RESULT &&
+           placement_continues_worker(worker);
+}
+
+/* Would should_change_servers() accept the lag, once the workers that are about to arrive have? */
+static bool is_lag_about_to_end(const struct elastic_job *elastic, uint64_t now_ms)
+{
+    bool is_worker_coming = false;
+    for (size_t i = 0; i < elastic->n_workers; i++) {
+        const struct worker *worker = worker_at(elastic, i);
+        const bool has_arrived = worker->position.step == elastic_job_steps_done(elastic);
+        if (has_arrived || !worker_is_responsive(worker, now_ms))
+            continue;
+        if (is_about_to_arrive(worker))
+            is_worker_coming = true;
+        else if (is_patient_with_bystanders(elastic))
+            return false;
+    }
+    return is_worker_coming;
+}
+
+bool placement_holds_start(const struct core *core, const struct worker *worker)
+{
+    const struct elastic_job *elastic = worker->elastic;
+    struct server_choice choice;
+    const bool is_before_open_step =
+        worker->want == WANT_STEP && worker->position.step == elastic_job_steps_done(elastic);
+    if (worker->n_servers == 0 || !is_before_open_step)
+        return false;
+    if (!is_lag_about_to_end(elastic, core->now_ms))
+        return false;
+    servers_choose(core, worker, worker->chunks, &choice);
+    return choice.has_coordinator && is_growth_due(elastic, &choice, worker->chunks);
 }
 
 bool placement_plan(const struct core *core, const struct worker *asker,

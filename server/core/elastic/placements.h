@@ -9,9 +9,9 @@
  * lost.
  *
  * A job also changes its servers without a fault, if core/elastic/server_choice.h chooses different
- * ones. That happens when the last worker reaches a step, so it loses only what the earlier workers
- * have begun of that step. If the coordinator itself is left out, it sends each worker to one
- * *successor* before the next step. */
+ * ones. That happens when the last worker reaches a step. If the job drops a server, it loses what
+ * the earlier workers have begun of that step. If it adds one, those workers wait instead. If the
+ * coordinator itself is left out, it sends each worker to one *successor* before the next step. */
 #pragma once
 
 #include "core/elastic/elastic_job.h"
@@ -41,6 +41,10 @@ bool placement_plan(const struct core *core, const struct worker *asker,
 
 /* Decides after a claim whether the workers should move to a successor. */
 void placement_plan_handover(const struct core *core, const struct worker *asker);
+
+/* Must the worker wait before the open step? True while the job is about to add servers, and other
+ * responsive workers are still finishing the last step. */
+bool placement_holds_start(const struct core *core, const struct worker *worker);
 
 /* Would the worker's claim for the next step leave the servers as they are? */
 bool placement_is_settled(const struct core *core, const struct worker *asker);

@@ -185,6 +185,8 @@ static void direct_worker(struct core *core, struct update *update, struct worke
         else if (is_step_done(elastic, worker->position.step))
             order = ORDER_DONE;
     }
+    if (order == ORDER_START && placement_holds_start(core, worker))
+        return;
     if (order == ORDER_DONE)
         answer_with_done(core, update, worker);
     else if (order != ORDER_CONTINUE)

@@ -653,6 +653,42 @@ class Placements(PlacementCase):
         self.expect(many, wire.INVALID_ARGUMENT)
 
 
+class Growth(ElasticCase):
+    """Two workers have computed step 3, and a second server can be added before step 4."""
+
+    OFFER = {"servers": [11], "chunks": 2, "checkpoint_every": 1000}
+
+    def setUp(self):
+        super().setUp()
+        self.late = self.connect()
+        for step in range(4):
+            if step == 3:
+                self.assertEqual(self.claim(3, conn=self.late, **self.OFFER).order, wire.COMPUTE)
+            self.run_step(step)
+        self.save(4)
+        self.assertEqual(self.claim(3, conn=self.late, **self.OFFER).order, wire.DONE)
+
+    def ask_for_step(self, step, conn=None, **changes):
+        fields = self.OFFER | {"wait_ms": 0, "state_hash": 5} | changes
+        return self.claim(step, wire.WANT_STEP, conn, **fields)
+
+    def test_no_worker_begins_the_step_before_which_a_server_is_added(self):
+        self.assertEqual(self.ask_for_step(4).order, wire.CONTINUE)
+        for conn in self.late, self.conn:
+            result = self.ask_for_step(4, conn)
+            self.assertEqual((result.order, result.placement.servers), (wire.START, [11]))
+
+    def test_an_unresponsive_worker_does_not_hold_the_step(self):
+        self.claim(3, wire.WANT_NOTHING, self.late, presence_ms=1, **self.OFFER)
+        wait_until(lambda: self.ask_for_step(4).order == wire.START, "the start")
+
+    def test_no_server_is_added_in_a_step_that_has_begun(self):
+        self.assertEqual(self.ask_for_step(4, servers=[]).order, wire.START)
+        self.assertEqual(self.claim(4, **self.OFFER).order, wire.COMPUTE)
+        result = self.ask_for_step(4, self.late)
+        self.assertEqual((result.order, result.placement.id), (wire.START, self.placement.id))
+
+
 class Restarts(test_disk.Disk, PlacementCase):
     def test_a_restart_drops_all_means_and_keeps_the_runs(self):
         other = self.replica()
