@@ -1,12 +1,18 @@
 #include "elastic/failover.h"
 
 #include <string.h>
+#include <sys/param.h>
 
 #include "base/body_hash.h"
 #include "elastic/health_checks.h"
 #include "elastic/placement.h"
 #include "link/clock.h"
 #include "link/report.h"
+
+enum {
+    LOOKS_BEFORE_MOVE =
+        4 /* a worker with long micro-batches ranks the servers so often, at least */
+};
 
 /* The first number that differs decides. */
 struct coordinator_rank {
@@ -61,6 +67,18 @@ static struct server_view *best_server(const struct loop_job *job,
     return best;
 }
 
+/* The reports do not change while the worker computes. So a long micro-batch would turn one passing
+ * difference into a move, which drops the result of that micro-batch. */
+static void discount_absence(struct server_list *servers)
+{
+    const uint64_t now_ms = clock_now_ms();
+    const uint64_t counted_ms = servers->timeout_ms / LOOKS_BEFORE_MOVE;
+    const uint64_t absent_ms = now_ms - MAX(servers->ranked_ms, servers->content_ms);
+    if (absent_ms > counted_ms)
+        servers->content_ms += absent_ms - counted_ms;
+    servers->ranked_ms = now_ms;
+}
+
 /* A worker leaves a usable coordinator only if a different server has been better for a whole
  * timeout. The counts of users change with each short fault, and each move costs a step. */
 static struct server_view *next_coordinator(struct loop_job *job)
@@ -70,6 +88,7 @@ static struct server_view *next_coordinator(struct loop_job *job)
         return best_server(job, rank_for_joining);
     struct server_view *best =
         best_server(job, job->has_state ? rank_for_staying : rank_for_joining);
+    discount_absence(servers);
     if (best == servers->coordinator)
         servers->content_ms = clock_now_ms();
     return clock_now_ms() >= servers->content_ms + servers->timeout_ms ? best

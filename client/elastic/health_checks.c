@@ -64,8 +64,8 @@ static uint32_t interval_ms(const struct loop_job *job, const struct server_view
 {
     if (job->servers->roster != NULL)
         return roster_interval_ms(job, server);
-    if (job->run == 0 &&
-        server->state == SERVER_ANSWERS) /* a different machine may begin the run */
+    /* A different machine may begin the run. The first check is sent before any answer. */
+    if (job->run == 0 && (server->state == SERVER_ANSWERS || server->state == SERVER_UNKNOWN))
         return NO_RUN_INTERVAL_MS;
     return job->servers->timeout_ms / CHECKS_IN_TIMEOUT;
 }

@@ -223,6 +223,25 @@ static const struct server_view *server_that_may_have_run(const struct loop_job 
     return servers_find_absent(job);
 }
 
+static bool has_live_run(const struct loop_job *job)
+{
+    server_each (server, job->servers)
+        if (server->state == SERVER_ANSWERS && server_live_run(job, server) != 0)
+            return true;
+    return false;
+}
+
+/* A new run often shows first on a server where it is only registered. With older reports of the
+ * other servers, the worker would choose that one as its coordinator, and train apart. */
+static bool wait_for_reports(struct loop_job *job)
+{
+    if (!health_checks_wait(job))
+        return false;
+    if (job->run == 0 && has_live_run(job))
+        return health_checks_run_all(job);
+    return true;
+}
+
 bool job_join(struct loop_job *job, bool may_begin)
 {
     if (job->client == NULL) {
@@ -254,7 +273,7 @@ bool job_join(struct loop_job *job, bool may_begin)
             may_wait = explain_no_server(job);
         if (!may_wait)
             return false;
-        if (!health_checks_wait(job))
+        if (!wait_for_reports(job))
             return false;
     }
     log_if_no_disk(job);

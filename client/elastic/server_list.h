@@ -117,6 +117,7 @@ struct server_list {
     bool awaits_pulls;    /* the servers have all that the worker pulls, so those pulls can stall */
     uint64_t turn_ms;     /* when health_checks_turn() last ran */
     uint64_t content_ms;  /* when the coordinator was last the best one */
+    uint64_t ranked_ms;   /* when the worker last compared its coordinator with the other servers */
     uint32_t outage_ms;   /* for how long the target has not worked */
     uint32_t unusable_ms; /* for how long no server has been usable */
 
