@@ -6,7 +6,9 @@
 #include <stdint.h>
 
 enum {
-    REMEDIES_TEXT_MAX = 400
+    REMEDIES_TEXT_MAX = 400,
+    /* Of local steps, and a Trainer's default. Eight have needed twice as many steps as four. */
+    REPLICAS_MAX = 4
 };
 
 struct step_costs {

@@ -106,8 +106,16 @@ static void advise(const struct team *team, struct outlook *outlook)
         [TIME_UPDATE] = {"update", "the update is", "outside of the micro-batches"}};
     const enum step_phase limit = find_limit(team, outlook);
     const struct worker *worker = team->longest[limit];
+    const bool has_enough_replicas =
+        team->fastest->status.local_steps > 1 && team->elastic->spec.microbatches >= REPLICAS_MAX;
     if (outlook->advice[0] != '\0') {
         outlook->limit = "computing";
+    } else if (limit == TIME_COMPUTING && has_enough_replicas) {
+        outlook->limit = "microbatches";
+        snprintf(outlook->advice, sizeof outlook->advice,
+                 NO_HELP "the job has %u replicas, and more than %d can make it learn much less in "
+                         "each step.",
+                 team->elastic->spec.microbatches, REPLICAS_MAX);
     } else if (limit == TIME_COMPUTING) {
         outlook->limit = "microbatches";
         snprintf(outlook->advice, sizeof outlook->advice,

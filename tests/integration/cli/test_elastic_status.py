@@ -138,15 +138,16 @@ class ElasticStatus(Case):
         # Two workers share 16 micro-batches of 0.25 s, so a step computes for 2 s.
         for adding_s, sending_s, local_steps, planned, done, expected in (
             (0, 0.1, 0, 1000, 2, {}),
-            (0, 1, 0, 1000, 2, {"--rounding fine": 25, "--local-steps 8": 29}),
-            (0, 8, 0, 1000, 2, {"--rounding fine": 60, "--local-steps 16": 75, "alone": 60}),
-            (0, 8, 0, 479, 2, {"--rounding fine": 60, "--local-steps 8": 70, "alone": 60}),
-            (0, 8, 0, 239, 2, {"--rounding fine": 60, "alone": 60}),
+            (0, 1, 0, 1000, 2, {"--rounding fine": 25}),
+            (0, 8, 0, 1000, 2, {"--rounding fine": 60, "--local-steps 16": 62, "alone": 60}),
+            (0, 8, 0, 479, 2, {"--rounding fine": 60, "alone": 60}),  # alone beats H = 8
+            (0, 3, 0, 479, 2, {"--rounding fine": 45, "--local-steps 8": 29, "alone": 20}),
+            (0, 3, 0, 239, 2, {"--rounding fine": 45, "alone": 20}),
             (0, 8, 0, 0, 2, {"--rounding fine": 60, "alone": 60}),
             (0, 2, 8, 1000, 2, {"--rounding fine": 37}),
             (0, 2, 8, 1000, 120, {"--rounding fine": 37, "--local-steps 32": 38}),
             (0, 2, 32, 1000, 120, {"--rounding fine": 37}),
-            (1, 0, 0, 1000, 2, {"--microbatches 4": 60, "--local-steps 16": 75, "alone": 60}),
+            (1, 0, 0, 1000, 2, {"--microbatches 4": 60, "--local-steps 8": 66, "alone": 60}),
         ):
             training = self.start(microbatches=16, planned_steps=planned)
             training.train(done)
@@ -159,6 +160,27 @@ class ElasticStatus(Case):
             status = " ".join(self.output("status", self.job).split())
             gains = re.findall(r"(--\S+ \w+|alone) would save about (\d+)%", status)
             self.assertEqual({setting: int(gain) for setting, gain in gains}, expected)
+
+    def test_no_advice_has_more_than_four_replicas(self):
+        # A step has 24 micro-batches of 1 s.
+        for workers, sending_s, local_steps, expected in (
+            (3, 16, 0, "--local-steps 8 --microbatches 3 would save about 38% of the time, if it"),
+            (8, 12, 0, "--local-steps 8 would save about 25% of the time, if it needs 1.5 times"),
+            (8, 6, 0, None),  # four workers would be idle
+            (24, 0, 8, "24 replicas, and more than 4 can make it learn much less"),
+        ):
+            training = self.start(microbatches=24, planned_steps=1000)
+            training.train(2)
+            self.until_status("no workers for ")
+            times = {"microbatch_us": 10**6, "program_us": 10**6, "local_steps": local_steps}
+            times["phase_us"] = [24 // workers * 10**6, sending_s * 10**6, 0, 0, 0]
+            for _ in range(workers):
+                training.claim(training.connect(), **times)
+            status = " ".join(self.output("status", self.job).split())
+            if expected is None:
+                self.assertNotIn("--local-steps", status)
+            else:
+                self.assertIn(expected, status)
 
     def test_one_short_step_does_not_make_one_machine_look_faster(self):
         """With local steps, the last outer step of an epoch is short."""
