@@ -11,9 +11,11 @@ enum {
     SKIPS_PAUSE_STEPS = 25
 };
 
-void comparison_init(struct comparison *comparison, bool checks)
+void comparison_init(struct comparison *comparison, bool checks, bool has_local_steps)
 {
-    *comparison = (struct comparison){.left = checks ? JOINING_MICROBATCHES : 0,
+    const unsigned microbatches = has_local_steps ? 1 : JOINING_MICROBATCHES;
+    *comparison = (struct comparison){.left = checks ? microbatches : 0,
+                                      .has_local_steps = has_local_steps,
                                       .skips_pause = SKIPS_PAUSE_STEPS};
 }
 
@@ -23,7 +25,10 @@ void comparison_begin_step(struct comparison *c, const struct step *step)
     const bool is_first = c->left == JOINING_MICROBATCHES && (is_replay || c->steps < FIRST_STEPS);
     /* An update that differs from the job's shows best after all replayed steps. */
     const bool is_last_replay = is_replay && step->steps_done == step->number + 1;
-    c->wanted = is_last_replay ? c->left : is_first;
+    if (c->has_local_steps) /* the only comparison: after the replays, or else in the first step */
+        c->wanted = is_last_replay || !is_replay ? c->left : 0;
+    else
+        c->wanted = is_last_replay ? c->left : is_first;
     c->steps++;
     memset(c->is_used, 0, sizeof c->is_used);
 }
@@ -47,9 +52,11 @@ bool comparison_next(struct comparison *c, const struct step *step)
     unsigned number = 0;
     if (step->outcome != STEP_HAS_MEAN || (c->wanted == 0 && !keeps_skipping))
         return false;
-    /* A micro-batch that the worker has computed itself would be compared with itself. */
+    /* A micro-batch that the worker has computed itself would be compared with itself. With local
+     * steps, a job's only worker does that, because it has not repeated its first micro-batch. */
+    const bool takes_own = c->has_local_steps && c->wanted > 0 && step->n_workers == 1;
     while (number < FINGERPRINTS &&
-           (c->is_used[number] ||
+           ((c->is_used[number] && !takes_own) ||
             !fingerprint_of_job(&step->means, number, &c->of_job, &c->weight_of_job)))
         number++;
     if (number == FINGERPRINTS)

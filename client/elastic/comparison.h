@@ -4,6 +4,8 @@
  * - A worker that joins does so in its first replay, which finds other data, code or devices, and in
  *   its last one, which finds another update. One that begins without a replay does so in its first
  *   steps, with a micro-batch of another worker.
+ * - With local steps, a micro-batch takes as long as a whole step of the job. So a worker compares
+ *   only one: in its last replay, or else in the first step that has a suitable fingerprint.
  * - A worker that keeps skipping does so to see whether it skips what others compute. */
 #pragma once
 
@@ -11,10 +13,11 @@
 #include "elastic/step.h"
 
 struct comparison {
-    unsigned left;    /* micro-batches that the worker may still recompute to check its join */
-    bool has_matched; /* a recomputed micro-batch has matched the job's */
-    uint64_t steps;   /* steps that the worker has begun */
-    uint64_t skips;   /* the worker has skipped its last so many micro-batches */
+    unsigned left; /* micro-batches that the worker may still recompute to check its join */
+    bool has_local_steps;
+    bool has_matched;             /* a recomputed micro-batch has matched the job's */
+    uint64_t steps;               /* steps that the worker has begun */
+    uint64_t skips;               /* the worker has skipped its last so many micro-batches */
     uint64_t skips_checked_until; /* no step before this one checks that again */
     uint64_t skips_pause;         /* steps from one such check to the next */
 
@@ -28,7 +31,7 @@ struct comparison {
     struct fingerprint of_worker; /* of the last micro-batch that has left one */
 };
 
-void comparison_init(struct comparison *comparison, bool checks);
+void comparison_init(struct comparison *comparison, bool checks, bool has_local_steps);
 
 /* Call it after step_begin(). */
 void comparison_begin_step(struct comparison *comparison, const struct step *step);

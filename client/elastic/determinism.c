@@ -15,12 +15,17 @@ enum {
     EARLY_STEP_MAX = 2 /* a worker that begins with the checkpoint of step 1 checks this one */
 };
 
+static bool has_local_steps(const gf_loop *loop)
+{
+    return loop->args.local_steps > 1;
+}
+
 void determinism_init(gf_loop *loop)
 {
     const bool checks = !loop->args.no_determinism_check;
     loop->check.microbatch = checks ? CHECK_DUE : CHECK_OVER;
     loop->check.update = checks && !loop->args.no_repeated_steps ? CHECK_DUE : CHECK_OVER;
-    comparison_init(&loop->comparison, checks);
+    comparison_init(&loop->comparison, checks, has_local_steps(loop));
 }
 
 void determinism_free(struct determinism_check *check)
@@ -63,6 +68,7 @@ bool determinism_begin_step(gf_loop *loop)
     const uint64_t step = loop->job.position.step;
     const bool computes_next = step > 0 && loop->fetched.steps_done <= step + 1;
     comparison_begin_step(&loop->comparison, &loop->work);
+    loop->work.has_long_comparison = has_local_steps(loop) && loop->comparison.wanted > 0;
     /* Optimizers create their arrays in the first update, so that one is hard to undo. It is checked
      * only if the worker would otherwise compute for the job with an unchecked state. */
     if (loop->check.update != CHECK_DUE || (loop->updates == 0 && !computes_next))
@@ -211,7 +217,7 @@ bool determinism_end_step(gf_loop *loop, bool may_repeat, bool *repeats)
 
 /* -- The repeated micro-batch ------------------------------------------------------------------ */
 
-/* The program has pushed the repeated micro-batch for the first time. */
+/* The program has pushed its first micro-batch. */
 static bool check_state_is_unchanged(gf_loop *loop)
 {
     char text[DIFFERENCE_TEXT_MAX];
@@ -230,10 +236,15 @@ static bool check_state_is_unchanged(gf_loop *loop)
                      loop->job.position.step, text);
 }
 
+bool determinism_discards_microbatch(const gf_loop *loop)
+{
+    return loop->check.microbatch == CHECK_FIRST_TIME && !has_local_steps(loop);
+}
+
 bool determinism_repeat_microbatch(gf_loop *loop, bool *repeats)
 {
-    *repeats = loop->check.microbatch == CHECK_FIRST_TIME;
-    if (!*repeats)
+    *repeats = determinism_discards_microbatch(loop);
+    if (loop->check.microbatch != CHECK_FIRST_TIME)
         return true;
     loop->check.microbatch = loop->check.compares_gradients ? CHECK_SECOND_TIME : CHECK_OVER;
     if (!check_state_is_unchanged(loop))
@@ -249,8 +260,9 @@ bool determinism_begin_microbatch(gf_loop *loop)
     /* A gradient that comes in pieces is gathered beside the copy of the first one. Without that
      * memory, the check still sees whether the micro-batch changes the state. */
     const uint64_t copy_bytes = 2 * layout_gradient_bytes(&loop->work.layout);
-    loop->check.compares_gradients =
-        memory_estimate_admits_copy(loop, copy_bytes, "the comparison of two gradients");
+    if (!has_local_steps(loop))
+        loop->check.compares_gradients =
+            memory_estimate_admits_copy(loop, copy_bytes, "the comparison of two gradients");
     return user_state_hash_arrays(loop, &loop->check.reference);
 }
 
@@ -335,7 +347,7 @@ static bool check_gradient_repeats(gf_loop *loop)
 
 bool determinism_check_push(gf_loop *loop, bool *counts)
 {
-    *counts = loop->check.microbatch != CHECK_FIRST_TIME;
+    *counts = !determinism_discards_microbatch(loop);
     loop->check.has_contributed |= *counts;
     if (loop->check.microbatch == CHECK_OVER || !loop->check.compares_gradients)
         return true;

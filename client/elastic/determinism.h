@@ -1,7 +1,8 @@
 /* The determinism check finds programs that a replay would change:
  *
  *   - The first micro-batch is computed twice. It must leave the state as it is. If its bytes
- *     differ, as with many GPU kernels, the worker only says so.
+ *     differ, as with many GPU kernels, the worker only says so. With local steps it is computed
+ *     once, because it is as long as a step, and the comparison with the job finds the same faults.
  *   - The second update is undone and made again. It must change the state, both times alike. The
  *     first update would not do: optimizers create their arrays in it. But a worker that has loaded
  *     a later checkpoint, and would next compute for the job, checks its first update, too.
@@ -30,6 +31,9 @@ bool determinism_end_step(gf_loop *loop, bool may_repeat, bool *repeats);
 
 /* Call it when the program asks for a micro-batch. *repeats: it must get the last one again. */
 bool determinism_repeat_microbatch(gf_loop *loop, bool *repeats);
+
+/* Will the program get its current micro-batch again, so that this push is not added? */
+bool determinism_discards_microbatch(const gf_loop *loop);
 
 /* Call it before the program gets a new micro-batch. */
 bool determinism_begin_microbatch(gf_loop *loop);

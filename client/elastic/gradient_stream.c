@@ -4,6 +4,7 @@
 #include <string.h>
 #include <sys/param.h>
 
+#include "elastic/determinism.h"
 #include "elastic/finite.h"
 
 void gradient_stream_free(struct gradient_stream *stream)
@@ -20,7 +21,7 @@ static bool open_stream(gf_loop *loop, uint32_t weight)
     const struct layout *layout = &loop->work.layout;
     const struct determinism_check *check = &loop->check;
     const bool is_compared_whole = check->microbatch != CHECK_OVER && check->compares_gradients;
-    const bool is_discarded = check->microbatch == CHECK_FIRST_TIME && !is_compared_whole;
+    const bool is_discarded = determinism_discards_microbatch(loop) && !is_compared_whole;
     stream->is_open = true;
     stream->weight = weight;
     stream->only_samples = loop->comparison.is_active || is_discarded;

@@ -494,6 +494,8 @@ static bool advance_microbatch(gf_loop *loop)
             return false;
         }
         loop->index = loop->comparison.index;
+        if (loop->work.has_long_comparison) /* it is not part of the usual pause between steps */
+            loop->work.done_us = 0;
     }
     enter_phase(loop, PHASE_COMPUTING);
     loop->computing_from_us = clock_now_us();
@@ -600,7 +602,9 @@ static void note_end_of_push(gf_loop *loop, uint32_t weight)
 /* The pieces of a micro-batch that is checked are not added before gf_loop_push(). */
 static bool wait_before_first_piece(gf_loop *loop)
 {
-    const bool is_checked = loop->check.microbatch != CHECK_OVER || loop->comparison.is_active;
+    const bool is_repeated =
+        determinism_discards_microbatch(loop) || loop->check.microbatch == CHECK_SECOND_TIME;
+    const bool is_checked = is_repeated || loop->comparison.is_active;
     if (loop->stream.is_open || is_checked)
         return true;
     if (!step_wait_for_sum(&loop->job, &loop->work))

@@ -209,7 +209,10 @@ static void report_times(const struct step *step, want_kind want, Gradfold__V1__
     } else if (want != WANT(NOTHING)) {
         SET(claim, wait_ms, claim_wait_ms(claim));
         SET(claim, busy_ms, whole_ms(recent_times_usual(&step->pause_times)));
-        SET(claim, quiet_ms, claim->busy_ms);
+        /* The first worker to finish its comparison would otherwise take the others for frozen, and
+         * their micro-batches of the next step for its own. */
+        const uint64_t comparison_us = step->has_long_comparison ? microbatch_us : 0;
+        SET(claim, quiet_ms, whole_ms(recent_times_usual(&step->pause_times) + comparison_us));
     }
 }
 

@@ -84,7 +84,8 @@ typedef struct gf_loop_args {
     const char *settings; /* a text that must be equal for all workers, copied; NULL: none */
     /* Disables the determinism check, which finds programs whose result would depend on faults. In
      * it, a worker computes its first micro-batch twice, makes an early update twice, and computes
-     * up to three micro-batches that the job has finished. */
+     * up to three micro-batches that the job has finished. With local_steps, it computes only one
+     * micro-batch again, which the job has finished. */
     bool no_determinism_check;
 
     /* For a state whose arrays are reallocated or added, in place of `state`. What get_state()
@@ -119,7 +120,7 @@ typedef struct gf_loop_args {
      * with two or more dimensions. Only GF_F32 and GF_BF16 are ever rounded. */
     const bool *may_round;
     /* The optimizer steps that the program makes in a micro-batch, if more than one. Is used only for
-     * the advice of warnings and status reports. */
+     * the advice of warnings and status reports, and to shorten the determinism check. */
     uint32_t local_steps;
     /* The Python with fsspec for a checkpoint_dir that is a URL, unless $GRADFOLD_PYTHON names one;
      * copied. NULL: python3. */

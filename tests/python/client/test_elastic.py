@@ -738,6 +738,42 @@ def test_a_worker_that_joins_is_compared_with_the_job(client, name, caplog, chan
     assert len(warnings) == bool(text) and all(re.search(text, line) for line in warnings)
 
 
+@pytest.mark.parametrize("change", [{}, {"data": 1}, {"rate": 0.09}, {"noise": 0.3}], ids=str)
+@pytest.mark.usefixtures("pushes_alone")
+def test_with_local_steps_a_joining_worker_compares_one_replica(client, name, logged, change):
+    fit(client, name, 11, local_steps=2)
+    assert fit(client, name, 11, local_steps=2, **change) == 0  # in the replays of steps 8 and 9
+    assert logged("does not compute what the job has.* of step 10") == bool(change)
+
+
+@pytest.mark.parametrize("noise", [0, 0.3])
+def test_with_local_steps_the_only_worker_compares_with_itself(client, name, logged, noise):
+    fit(client, name, 3, local_steps=2, noise=noise)
+    assert logged("does not compute what the job has") == bool(noise)
+
+
+def test_with_local_steps_the_checks_cost_a_worker_one_replica(client, name):
+    state, computed = new_state(), []
+    loop = gradfold.ElasticLoop(client, name, state, LIKE, N, local_steps=2)
+    for step in loop.steps(4):
+        for index in loop.microbatches():
+            computed.append((step, index))
+            loop.push(index, gradient(state, step, index))
+        update(state, loop.mean())
+    assert computed[:N] == [(0, index) for index in range(N)]  # so the first one has counted
+    assert (len(computed), bits(state)) == (4 * N + 1, expected(4))
+
+
+def test_with_local_steps_a_replica_may_not_change_the_state(client, name):
+    state = new_state()
+    loop = gradfold.ElasticLoop(client, name, state, LIKE, N, local_steps=2)
+    with pytest.raises(gradfold.Error, match="a micro-batch has changed the state"):
+        for _ in loop.steps(1):
+            for index in loop.microbatches():
+                state["count"] += 1
+                loop.push(index, LIKE)
+
+
 @pytest.mark.usefixtures("pushes_alone")
 def test_rounding_is_told_once_and_is_no_warning(client, name, caplog, logged):
     fit(client, name, 11)

@@ -101,6 +101,16 @@ def _add_counter(trainer):
     trainer.compute_loss = lambda *args, **kwargs: compute_loss(*args, **kwargs) * next(calls)
 
 
+def _double_the_loss(trainer):
+    compute_loss = trainer.compute_loss
+
+    def doubled(*args, **kwargs):
+        result = compute_loss(*args, **kwargs)
+        return result if kwargs.get("return_outputs") else 2 * result
+
+    trainer.compute_loss = doubled
+
+
 def _add_instance_norm(trainer):
     trainer.model.statistics = norm = torch.nn.InstanceNorm1d(16, track_running_stats=True)
     embeddings = trainer.model.get_input_embeddings()
@@ -224,6 +234,7 @@ FLAWS = {
     "weights outside of the optimizer": _train_only_some,
     "batches without labels": _drop_some_labels,
     "a counter": _add_counter,
+    "a different loss": _double_the_loss,
     "InstanceNorm": _add_instance_norm,
     "a moving average": lambda trainer: trainer.add_callback(_Average(trainer.model)),
     "unfreezing": lambda trainer: trainer.add_callback(_Unfreeze()),

@@ -155,3 +155,22 @@ def test_a_worker_with_different_local_steps_is_refused(training, name):
     many = training(name)
     many.start("A", elastic=OUTER_STEPS).result("A")
     assert "local_steps=4" in many.start("B", elastic=OUTER_STEPS | {"local_steps": 8}).refusal("B")
+
+
+def test_the_checks_compute_four_batches_and_no_replica(training, name):
+    alone = training(name, elastic=OUTER_STEPS).start("A").result("A")
+    assert alone["computed"] == 3 * 31 + 4  # three epochs of 31 batches
+
+
+@pytest.mark.parametrize("flaw", [exhaustive(None), "a different loss"])
+def test_a_worker_that_computes_something_else_is_warned(training, name, flaw):
+    many = training(name, elastic=OUTER_STEPS, dropout=0.2)
+    many.go_to(4)
+    many.start("A").go_to(4, "A")
+    many.start("B", flaw=flaw).go_to(6, "AB")
+    for step in 10, 12, 16:
+        many.go_to(step, "AB")
+    many.go_to(NO_LIMIT)
+    assert [many.status(worker) for worker in "AB"] == [0, 0]
+    logs = many.log("A") + many.log("B")
+    assert ("does not compute what the job has computed" in logs) == bool(flaw)

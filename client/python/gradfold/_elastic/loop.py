@@ -328,7 +328,7 @@ class ElasticLoop:
             takes $GRADFOLD_NON_FINITE, or else "reject". A job may continue with the other value.
         check_determinism: Compute this worker's first micro-batch and an early update twice, and
             compare up to three finished micro-batches with the job. That finds programs whose
-            result would depend on faults.
+            result would depend on faults. With `local_steps`, only one micro-batch is recomputed.
 
     Raises:
         AlreadyExists: The job has different gradients, micro-batches or settings.

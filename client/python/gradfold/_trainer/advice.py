@@ -12,6 +12,11 @@ from gradfold._trainer import checks, microbatches
 # Computes batches as one step with a seed, and returns the loss and the gradients
 Trial = Callable[[list[Any], int], list[Any]]
 
+REPLICAS_MAX = 4  # as in common/base/remedies.c
+NO_MORE_REPLICAS = (
+    f"Keep the others as spares, or stop them: with more than {REPLICAS_MAX} replicas, the model "
+    "can learn so much less in each step that more workers gain nothing"
+)
 _BATCHES_PER_WORKER = 4  # so that unequal workers can get unequal shares
 _ONLY_LARGER_STEP = (
     "More workers can therefore speed up this script only with a larger step, which changes the "

@@ -13,7 +13,8 @@ from _gradfold_startup import patches
 # Attributes in which the trainers of TRL collect lists of numbers until the next line of the log
 _TABLES = ("_metrics", "_stored_metrics")
 _TOKENS, _TRL_TOKENS = "tokens", "tokens of TRL"
-_METRICS_BYTES, _METRIC_OWN_BYTES = 4000, 9  # as in ElasticLoop.push()
+_METRIC_OWN_BYTES = 9  # as in ElasticLoop.push()
+_METRICS_BYTES = 3900  # that takes 4000, and a replica adds three metrics of its own
 
 
 def callbacks_with_state(trainer: Any) -> list[Any]:

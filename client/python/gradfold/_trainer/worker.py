@@ -42,6 +42,7 @@ from gradfold._trainer import (
     advice,
     base_model,
     checks,
+    comparison,
     microbatches,
     outer_steps,
     outputs,
@@ -118,6 +119,7 @@ class Worker:
 
         # The current step
         self._batches: Sequence[Any] = ()
+        self._first_batches: list[Any] = []  # of the current outer step, as they were read
         self._padding = 0
         self._calls = 0  # of training_step()
         self._is_lost = False  # the update has zeros in place of the job's gradients
@@ -273,7 +275,9 @@ class Worker:
                 "like": self._outer_steps.local_steps.like,
                 "microbatches": self._outer_steps.replicas,
                 "local_steps": self._outer_steps.length,
+                "check_determinism": False,  # checks.py and comparison.py need far less time
             }
+            self._comparison = comparison.Comparison(checks.rounding_of(trainer))
         self._loop = ElasticLoop(
             self._client,
             self._job,
@@ -493,6 +497,7 @@ class Worker:
         self._is_step_waiting = False
         if self._outer_steps:
             self._outer_steps.begin(raw, batches, functools.partial(self._reader.read, iterator))
+            self._first_batches = raw
             raw = self._outer_steps.next_batches()
         return self._give_batches(raw, count, device)
 
@@ -547,12 +552,17 @@ class Worker:
         workers = max(loop.info.workers, 2)  # the first worker says it before a second one starts
         if workers <= count or "workers" in self._said:
             return
-        if workers <= self._microbatches.count_max:
-            remedy = "Raise --microbatches in a new job"
-        else:
+        useful = min(workers, advice.REPLICAS_MAX) if self._outer_steps else workers
+        if useful <= count:
+            remedy = advice.NO_MORE_REPLICAS
+        elif useful > self._microbatches.count_max:
             remedy = advice.for_too_few_batches(
-                self._trainer, workers, self._batches[0], self._try_step
+                self._trainer, useful, self._batches[0], self._try_step
             )
+        elif self._outer_steps:
+            remedy = f"Raise --microbatches in a new job, to at most {advice.REPLICAS_MAX}"
+        else:
+            remedy = "Raise --microbatches in a new job"
         self._warn_once(
             "workers", f"a step can keep only {count} of {workers} workers busy. {remedy}"
         )
@@ -561,31 +571,60 @@ class Worker:
         self._files.set_reporter(loop.should_report)
         self._reporters.update(loop.should_report, self._job, self._progress.run_id)
 
+    def _compute_share(
+        self, model: Any, step: int, raw: list[Any], share: range
+    ) -> torch.Tensor | None:
+        """A replica's share is a step by itself, so the Trainer divides by its tokens."""
+        own = copy.deepcopy(raw[share.start : share.stop])
+        batches, items = self._prepare(step, own, len(own), self._trainer.args.device)
+        if items is not None and items == 0:
+            return None
+        return self._compute(model, step, batches, range(len(own)), items, share.start)
+
+    def _push_replica(self, model: Any, current: outer_steps.OuterSteps, index: int) -> None:
+        assert self._loop is not None
+        first_step = self._trainer.state.global_step
+        of_first_step: dict[str, float] = {}
+
+        def compute(step: int, raw: list[Any], share: range) -> torch.Tensor | None:
+            loss = self._compute_share(model, step, raw, share)
+            if step == first_step:
+                weights = self._weights.values()
+                of_first_step.update(comparison.first_step_metrics(index, loss, weights))
+            return loss
+
+        with self._log.diverted() as metrics:
+            result, loss, norm = current.run_replica(model, index, compute)
+        if norm is not None:
+            metrics[outer_steps.GRAD_NORM] = norm
+        self._loop.push(index, result, loss, metrics=metrics | of_first_step)
+
+    def _recompute_first_step(self, model: Any, replicas: int, index: int) -> dict[str, float]:
+        raw = self._first_batches
+        share = microbatches.split(len(raw), replicas)[index]
+        try:
+            with self._log.diverted():
+                loss = self._compute_share(model, self._trainer.state.global_step, raw, share)
+            return comparison.first_step_metrics(index, loss, self._weights.values())
+        finally:
+            model.zero_grad()
+
     def _run_outer_step(self, model: Any, current: outer_steps.OuterSteps) -> None:
         loop = self._loop
         assert loop is not None
-
-        def compute(step: int, raw: list[Any], share: range) -> torch.Tensor | None:
-            """The share is a step by itself, so the Trainer divides by its tokens."""
-            own = copy.deepcopy(raw[share.start : share.stop])
-            batches, items = self._prepare(step, own, len(own), self._trainer.args.device)
-            if items is not None and items == 0:
-                return None
-            return self._compute(model, step, batches, range(len(own)), items, share.start)
-
+        of_others = set(range(current.busy_replicas))
         for index in loop.microbatches():
+            of_others.discard(index)
             if index >= current.busy_replicas:
                 loop.push(index, None, weight=0)
-                continue
-            with self._log.diverted() as metrics:
-                result, loss, norm = current.run_replica(model, index, compute)
-            if norm is not None:
-                metrics[outer_steps.GRAD_NORM] = norm
-            loop.push(index, result, loss, metrics=metrics)
-            del result  # the next replica needs the memory
+            else:
+                self._push_replica(model, current, index)
         metrics = loop.metrics()  # the loss may be missing, but only a lost step has no tokens
         if metrics:
             self._advise(loop)
+        if not loop.is_replay:  # an update that differs from the job's shows after the replays
+            recompute = functools.partial(self._recompute_first_step, model, current.replicas)
+            self._comparison.run_once(self._job_step, sorted(of_others), metrics, recompute)
         mean = loop.mean()
         self._is_lost = self._is_muted = not metrics
         if metrics:
