@@ -39,9 +39,9 @@ _OUTER_MOMENTUM = 2 / 3  # 0.5 learns less from scratch, and 0.75 learns less in
 # with this share of the learning rate, four replicas move about as far as the plain script.
 _RATE_SHARE = 0.7
 
-# The unit, as a share of the expected spread of a replica's change. With 1, a full fine-tuning
-# needed clearly more steps than without rounding. Each halving costs one bit for each weight.
-_UNIT_SHARE = 0.7
+# The unit, as a share of the expected spread of a replica's change. With 0.7, a LoRA needed clearly
+# more steps than without rounding. Each halving costs one bit for each weight.
+_UNIT_SHARE = 0.5
 # In units. At this spread, rounding to the nearest keeps 91 % of a small bias in Gaussian noise.
 _NEAREST_SPREAD_MIN = 0.4
 _UNITS_MAX = 2**24  # in a change. float32 has all whole numbers up to here
@@ -51,6 +51,7 @@ _CODES_PER_UNIT = 12
 # Small changes of both signs then differ only in their lowest byte, so the other three cost almost
 # nothing after the lossless compression. That also holds for a sum of up to four replicas.
 _CODE_OF_ZERO = 100
+_DROPPED_MOMENT_BITS = 10  # of a float32. The error of 6e-5 is far below the noise of a moment
 
 
 def _encode(change: torch.Tensor, unit: float, seed: int) -> torch.Tensor:
@@ -65,14 +66,20 @@ def _encode(change: torch.Tensor, unit: float, seed: int) -> torch.Tensor:
             f"only about {unit:.3g}. Train without rounding"
         )
     # Rounding to the nearest unit adds half as much variance as stochastic rounding. But it would
-    # stop a matrix whose steps are far below their rate, as after a fall of the gradients.
-    if units.square().mean() >= _NEAREST_SPREAD_MIN**2:
-        units.round_()
-    else:
-        generator = torch.Generator(units.device).manual_seed(seed)
-        draws = torch.rand(units.shape, generator=generator, dtype=units.dtype, device=units.device)
-        units.add_(draws).floor_()
-    return units.int().mul_(_CODES_PER_UNIT).add_(_CODE_OF_ZERO)
+    # stop a row whose steps are far below their rate, such as the weight decay of a rare token.
+    rows = units.flatten(1)
+    is_fast = rows.square().mean(1, keepdim=True) >= _NEAREST_SPREAD_MIN**2
+    generator = torch.Generator(rows.device).manual_seed(seed)
+    draws = torch.rand(rows.shape, generator=generator, dtype=rows.dtype, device=rows.device)
+    whole_units = draws.masked_fill_(is_fast, 0.5).add_(rows).floor_().int()
+    return whole_units.mul_(_CODES_PER_UNIT).add_(_CODE_OF_ZERO).view(change.shape)
+
+
+def _shorten(factor: torch.Tensor) -> None:
+    """Rounds the last bits away, for the compression."""
+    if factor.dtype == torch.float32:
+        last_bit = 1 << _DROPPED_MOMENT_BITS
+        factor.view(torch.int32).add_(last_bit // 2).bitwise_and_(-last_bit)
 
 
 def _decode(codes: torch.Tensor, unit: float, dtype: torch.dtype) -> torch.Tensor:
@@ -238,7 +245,9 @@ class Replica:
             if changes[number].dim() >= 2:
                 seed = zlib.crc32(f"{self._shared_steps} {index} {number}".encode())
                 changes[number] = _encode(changes[number], unit, seed)
-        result["units"], result["inverse_units"] = units, 1 / units
+                for factor in result["second_moments"][number]:
+                    _shorten(factor)
+        result["units"], result["squared_units"] = units, units.square()
 
 
 class LocalSteps:
@@ -267,7 +276,8 @@ class LocalSteps:
         scheduler: Sets the optimizer's rate for each local step, or None.
         rounding: With "fine" or "coarse", which are the same here, a replica pushes the change of
             each matrix as whole numbers. All replicas of an outer step must then make their steps
-            with the same learning rates. None takes $GRADFOLD_ROUNDING, or else "off".
+            with the same learning rates. None takes $GRADFOLD_ROUNDING, or else "off". If you
+            pass a value, pass the same one to the loop.
 
     Attributes:
         like: The shapes and dtypes of what a replica pushes, for `ElasticLoop`.
@@ -305,7 +315,7 @@ class LocalSteps:
         }
         if self._is_rounded:
             units = torch.ones(len(self._weights), dtype=torch.float32, device="cpu")
-            self.like |= {"units": units, "inverse_units": units}
+            self.like |= {"units": units, "squared_units": units}
 
     def _like_change(self, velocity: torch.Tensor) -> torch.Tensor:
         if not self._is_rounded or velocity.dim() < 2:
@@ -372,11 +382,12 @@ class LocalSteps:
         if not self._is_rounded:
             yield from mean["changes"]
             return
-        # The product of these two means exceeds 1 unless all replicas had the same unit.
-        if (mean["units"] * mean["inverse_units"]).max() > 1 + 1e-5:
+        # These two are equal only if all replicas have pushed the same unit.
+        if not torch.allclose(mean["units"].square(), mean["squared_units"], rtol=1e-5, atol=0):
             raise ValueError(
                 "cannot average the rounded replicas: their learning rates or their numbers of "
-                "steps differ. Call replica.step() in each step, also without a gradient"
+                "steps differ. Call replica.step() in each step, also without a gradient. To leave "
+                "a replica out, push it with weight=0"
             )
         units = mean["units"].tolist()
         for change, unit, velocity in zip(mean["changes"], units, self._velocities):

@@ -148,7 +148,7 @@ def test_a_weight_that_is_listed_twice_is_trained_once():
 
 RATES = 0.01, 0.0001  # of two groups
 LENGTH = 8
-UNITS = [0.7 * RATE_SHARE * rate * LENGTH**0.5 for rate in RATES]
+UNITS = [0.5 * RATE_SHARE * rate * LENGTH**0.5 for rate in RATES]
 
 
 def noise(weight, generator):
@@ -190,23 +190,29 @@ def test_a_rounded_change_is_the_exact_mean_of_the_nearest_whole_units(
         assert (whole_units - whole_units.round()).abs().max() < 1e-4
         assert whole_units.std() > 0.5
     assert torch.equal(rounded[2], exact[2])
-    assert (push["changes"][0] >> 8).count_nonzero() == 0  # three bytes are left to the compression
+    # The compression removes bytes that are almost always zero.
+    assert (push["changes"][0] >> 8).count_nonzero() < 10
+    assert push["second_moments"][0][0].view(torch.uint8)[::4].count_nonzero() == 0
     assert "rounding applies to less" not in caplog.text
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
-def test_a_matrix_whose_steps_are_far_below_its_rate_still_learns(client, name, dtype):
-    def far_below_epsilon(weight, _):
-        return torch.full(weight.shape, 1e-10)
+def test_rows_whose_steps_are_far_below_their_rate_still_learn(client, name, dtype):
+    def gradient(weight, generator):
+        """All rows but the first twenty have a gradient far below Adam's epsilon."""
+        values = torch.full(weight.shape, 1e-10)
+        values[:20] = 1e-6 * noise(weight, generator)[:20]
+        return values
 
-    arguments = 4, far_below_epsilon, dtype
-    (exact, *_), _ = changes_of_outer_step(client, f"{name}-exact", "off", *arguments)
-    (rounded, *_), _ = changes_of_outer_step(client, name, "coarse", *arguments)
-    assert exact.abs().max() < 0.05 * UNITS[0]
+    def slow_rows(job, rounding):
+        (matrix, *_), _ = changes_of_outer_step(client, job, rounding, 4, gradient, dtype)
+        return matrix[20:]
+
+    exact, rounded = slow_rows(f"{name}-exact", "off"), slow_rows(name, "coarse")
+    assert exact.abs().max() < 0.1 * UNITS[0]
     assert rounded.mean().item() == pytest.approx(exact.mean().item(), rel=0.05)
-    assert rounded.abs().max() < 0.9 * UNITS[0]  # the replicas draw different random numbers
-    (repeated, *_), _ = changes_of_outer_step(client, f"{name}-again", "coarse", *arguments)
-    assert torch.equal(repeated, rounded)
+    assert rounded.abs().eq(rounded.abs().max()).sum() < 100  # the replicas' draws differ
+    assert torch.equal(slow_rows(f"{name}-again", "coarse"), rounded)
 
 
 def rounded_matrix(rate):
@@ -246,6 +252,18 @@ def test_replicas_with_different_units_are_refused():
         results.append(replica.result)
     with pytest.raises(ValueError, match="numbers of steps differ"):
         local.update(mean_of(results), 8)
+
+
+def test_a_replica_that_counts_without_a_change_is_refused(client, name):
+    weight, local = rounded_matrix(1e-3)
+    loop = gradfold.ElasticLoop(client, name, {"weight": weight, "local": local}, local.like, 2)
+    with loop, pytest.raises(ValueError, match="weight=0"):
+        for _ in loop.steps(1):
+            for index in loop.microbatches():
+                with local.replica(index) as replica:
+                    replica.step()
+                loop.push(index, replica.result if index else None)
+            local.update(loop.mean(), 1)
 
 
 def test_the_rounding_of_the_worker_command_is_the_default(monkeypatch):
