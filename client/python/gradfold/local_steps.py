@@ -41,7 +41,7 @@ _RATE_SHARE = 0.7
 
 # The unit, as a share of the expected spread of a replica's change. With 0.7, a LoRA needed clearly
 # more steps than without rounding. Each halving costs one bit for each weight.
-_UNIT_SHARE = 0.5
+_UNIT_SHARES = {"off": None, "coarse": 1.0, "fine": 0.5}
 # In units. At this spread, rounding to the nearest keeps 91 % of a small bias in Gaussian noise.
 _NEAREST_SPREAD_MIN = 0.4
 _UNITS_MAX = 2**24  # in a change. float32 has all whole numbers up to here
@@ -235,10 +235,10 @@ class Replica:
             result["second_moments"].append(factors)
         return result
 
-    def _round(self, result: dict[str, Any], index: int) -> None:
+    def _round(self, result: dict[str, Any], index: int, unit_share: float) -> None:
         """Replaces the changes of the matrices with whole numbers, and adds their units."""
         spreads = [_RATE_SHARE * math.sqrt(squares) for squares in self._squared_rates]
-        sizes = [max(_UNIT_SHARE * spread, _UNIT_MIN) for spread in spreads]
+        sizes = [max(unit_share * spread, _UNIT_MIN) for spread in spreads]
         units = torch.tensor(sizes, dtype=torch.float32, device="cpu")
         changes = result["changes"]
         for number, unit in enumerate(units.tolist()):
@@ -274,10 +274,10 @@ class LocalSteps:
         optimizer: A `torch.optim.Adam` or `AdamW`. Only its weights and options are used, and
             its beta1 is ignored. Do not call its `step()`.
         scheduler: Sets the optimizer's rate for each local step, or None.
-        rounding: With "fine" or "coarse", which are the same here, a replica pushes the change of
-            each matrix as whole numbers. All replicas of an outer step must then make their steps
-            with the same learning rates. None takes $GRADFOLD_ROUNDING, or else "off". If you
-            pass a value, pass the same one to the loop.
+        rounding: With "fine", a replica pushes the change of each matrix as whole numbers, and with
+            "coarse", their unit is twice as large. All replicas of an outer step must then make
+            their steps with the same learning rates. None takes $GRADFOLD_ROUNDING, or else "off".
+            If you pass a value, pass the same one to the loop.
 
     Attributes:
         like: The shapes and dtypes of what a replica pushes, for `ElasticLoop`.
@@ -296,13 +296,13 @@ class LocalSteps:
         rounding: str | None = None,
     ) -> None:
         rounding = rounding or os.environ.get(env.ROUNDING) or "off"
-        if rounding not in ("off", "coarse", "fine"):
+        if rounding not in _UNIT_SHARES:
             raise ValueError(f'rounding is {rounding!r}, but must be "off", "coarse" or "fine"')
         for objection in _objections(optimizer, scheduler):
             raise TypeError(f"cannot make local steps: {objection}, or train without local steps")
         self._optimizer, self._scheduler = optimizer, scheduler
         self._weights = list(_trained_weights(optimizer))
-        self._is_rounded = rounding != "off"
+        self._unit_share = _UNIT_SHARES[rounding]
         self._steps = 0
         self._velocities = [
             weight.new_zeros(weight.shape, dtype=torch.promote_types(weight.dtype, torch.float32))
@@ -313,12 +313,12 @@ class LocalSteps:
             "changes": [self._like_change(velocity) for velocity in self._velocities],
             "second_moments": self._second_moments,
         }
-        if self._is_rounded:
+        if self._unit_share is not None:
             units = torch.ones(len(self._weights), dtype=torch.float32, device="cpu")
             self.like |= {"units": units, "squared_units": units}
 
     def _like_change(self, velocity: torch.Tensor) -> torch.Tensor:
-        if not self._is_rounded or velocity.dim() < 2:
+        if self._unit_share is None or velocity.dim() < 2:
             return velocity
         if velocity.dtype == torch.float32:
             return velocity.view(torch.int32)  # only its shape and dtype count, so it shares memory
@@ -374,12 +374,12 @@ class LocalSteps:
                 scheduler.load_state_dict(schedule)
             for group, saved in zip(groups, options):
                 group.update(saved)
-        if self._is_rounded:
-            replica._round(result, index)
+        if self._unit_share is not None:
+            replica._round(result, index, self._unit_share)
         replica.result = result
 
     def _mean_changes(self, mean: Mapping[str, Any]) -> Iterator[torch.Tensor]:
-        if not self._is_rounded:
+        if self._unit_share is None:
             yield from mean["changes"]
             return
         # These two are equal only if all replicas have pushed the same unit.

@@ -178,13 +178,16 @@ def changes_of_outer_step(client, job, rounding, replicas, gradient=noise, dtype
     return [weight.detach().double() / (1 + MOMENTUM) for weight in weights], replica.result
 
 
-@pytest.mark.parametrize("replicas", [1, 3, 4])
+@pytest.mark.parametrize(
+    "replicas, rounding, scale", [(1, "fine", 1), (3, "coarse", 2), (4, "fine", 1)]
+)
 def test_a_rounded_change_is_the_exact_mean_of_the_nearest_whole_units(
-    client, name, caplog, replicas
+    client, name, caplog, replicas, rounding, scale
 ):
     exact, _ = changes_of_outer_step(client, f"{name}-exact", "off", replicas)
-    rounded, push = changes_of_outer_step(client, name, "fine", replicas)
-    for exact_change, change, unit in zip(exact, rounded, UNITS):
+    rounded, push = changes_of_outer_step(client, name, rounding, replicas)
+    for exact_change, change, fine_unit in zip(exact, rounded, UNITS):
+        unit = scale * fine_unit
         assert (change - exact_change).abs().max() < 0.501 * unit
         whole_units = change * replicas / unit
         assert (whole_units - whole_units.round()).abs().max() < 1e-4
