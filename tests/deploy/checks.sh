@@ -25,9 +25,9 @@ summary()
     ((failed == 0))
 }
 
-# skipped WHY: ends the script without a test.
+# skipped WHY: ends the script without a test. ctest shows the status 77 as skipped.
 skipped()
 {
-    printf '0 passed, 0 failed: SKIPPED, %s\n' "$*"
-    exit 0
+    printf 'SKIPPED: %s\n' "$*"
+    exit 77
 }

@@ -273,4 +273,10 @@ class Clone(unittest.TestCase):
 
 if __name__ == "__main__":
     with FOLDER:
-        unittest.main(verbosity=2)
+        outcome = unittest.main(verbosity=2, exit=False).result
+    if not outcome.wasSuccessful():
+        sys.exit(1)
+    if outcome.skipped:
+        reasons = ", ".join(sorted({reason for _, reason in outcome.skipped}))
+        print(f"SKIPPED: {len(outcome.skipped)} tests: {reasons}")
+        sys.exit(77)  # ctest shows this status as skipped
