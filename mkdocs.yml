@@ -46,7 +46,6 @@ nav:
       - concepts.md
   - Guides:
       - push-pull.md
-      - collectives.md
       - elastic.md
       - pytorch.md
       - recipes.md

@@ -7,8 +7,9 @@ install(TARGETS gradfoldctl RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR} COMPONEN
 install(TARGETS gradfold_shared gradfold_static
     LIBRARY DESTINATION ${CMAKE_INSTALL_LIBDIR} COMPONENT library NAMELINK_COMPONENT development
     ARCHIVE DESTINATION ${CMAKE_INSTALL_LIBDIR} COMPONENT development)
+# member.h is internal to `gradfold worker`, and communicator.h to the backend of torch.distributed.
 install(DIRECTORY include/gradfold DESTINATION ${CMAKE_INSTALL_INCLUDEDIR} COMPONENT development
-    FILES_MATCHING PATTERN "*.h" PATTERN member.h EXCLUDE) # only `gradfold worker` uses that header
+    FILES_MATCHING PATTERN "*.h" PATTERN member.h EXCLUDE PATTERN communicator.h EXCLUDE)
 # Clients in other languages need the server and its schema, but not the C library.
 install(FILES proto/gradfold.proto DESTINATION ${CMAKE_INSTALL_DATADIR}/gradfold COMPONENT gradfoldd)
 install(FILES LICENSE DESTINATION ${CMAKE_INSTALL_DOCDIR} COMPONENT unpackaged)

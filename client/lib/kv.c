@@ -1,7 +1,8 @@
-/* The client of the key-value store. */
+/* The client of the key-value store, which only the backend uses. */
 #include <stdlib.h>
 #include <string.h>
 
+#include "gradfold/communicator.h"
 #include "lib/call.h"
 #include "link/report.h"
 

@@ -7,6 +7,7 @@
  *      needed. */
 #pragma once
 
+#include "gradfold/communicator.h"
 #include "lib/client.h"
 
 struct gf_op {

@@ -302,45 +302,6 @@ GF_API gf_code gf_pull(gf_client *client, const gf_pull_args *args, gf_pull_resu
 GF_API gf_code gf_push_pull(gf_client *client, const gf_push_args *push, const gf_pull_args *pull,
                             gf_push_result *pushed, gf_pull_result *pulled, gf_error *error);
 
-/* -- The key-value store of a job ---------------------------------------------------------------
- *
- * A part with GF_IN_MEMORY can have keys, which end with the part. They are for short messages: the
- * ranks of a communicator tell each other who has left, and why.
- *
- * GF_NOT_FOUND: there is no such job or part. Neither call creates one. */
-
-typedef struct gf_key_args {
-    size_t size;         /* sizeof(gf_key_args) */
-    const char *job;     /* copied */
-    const gf_part *part; /* copied; NULL: the job's only part */
-    const char *key;     /* copied; up to 1,024 bytes of UTF-8 */
-    uint32_t timeout_ms;
-    uint64_t job_id; /* gf_job_id() of the part; 0: whichever job has the name */
-} gf_key_args;
-
-/* Sets a key. value: copied; NULL: deletes the key. if_absent: an existing value stays. Otherwise
- * the last put wins, which can be one that the library repeats after a lost connection.
- * GF_TOO_LARGE: the value has more than 1,024 bytes. GF_RESOURCE_EXHAUSTED: the keys of the part
- * have 12 MiB, or the server lacks memory. */
-GF_API gf_code gf_put(gf_client *client, const gf_key_args *args, const char *value, bool if_absent,
-                      gf_error *error);
-
-typedef struct gf_key {
-    const char *key;
-    const char *value;
-} gf_key;
-
-/* Everything that this structure points to is valid until gf_keys_free(). */
-typedef struct gf_keys {
-    const gf_key *list; /* in the order of their puts */
-    size_t n;
-} gf_keys;
-
-/* Reads the keys that begin with args->key, or all for NULL. keys: the caller's until
- * gf_keys_free(). */
-GF_API gf_code gf_read(gf_client *client, const gf_key_args *args, gf_keys **keys, gf_error *error);
-GF_API void gf_keys_free(gf_keys *keys); /* NULL is allowed */
-
 /* -- Quantization ---------------------------------------------------------------------------------
  *
  * These functions need no server. They return false, and do nothing, unless dtype is GF_BF16,

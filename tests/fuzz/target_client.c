@@ -12,6 +12,7 @@
 
 #include "fake_peer.h"
 #include "fuzz.h"
+#include "gradfold/communicator.h"
 #include "gradfold/gradfold.h"
 #include "proto/header.h"
 #include "records.h"

@@ -127,6 +127,11 @@ headers_are_complete()
     done
 }
 
+only_public_headers()
+{
+    diff <(ls "$prefix/include/gradfold") <(printf '%s\n' elastic.h gradfold.h job.h types.h)
+}
+
 no_build_paths()
 {
     ! grep -rIl -e "$build" -e "$work/first" "$prefix"
@@ -160,6 +165,7 @@ main()
     check "libgradfold.so exports gf_ only" only_gf -D "$libdir/libgradfold.so"
     check "libgradfold.a exports gf_ only" only_gf -g "$libdir/libgradfold.a"
     check "SONAME and links" soname
+    check "only the public headers" only_public_headers
     check "each header compiles alone" headers_are_complete
     check "the schema" grep -q '^option go_package' "$prefix/share/gradfold/gradfold.proto"
     check "no path of the build tree" no_build_paths

@@ -44,3 +44,40 @@ def test_links_in_all_markdown_files_lead_to_files_and_headings():
             if not target.exists() or (anchor and anchor not in anchors(target.resolve())):
                 broken.append(f"{page.path}: {link}")
     assert not broken
+
+
+def installed_functions():
+    """Returns the names of the functions that `cmake --install` publishes."""
+    rules = (TOP / "client/install.cmake").read_text("utf-8")
+    internal = re.findall(r"PATTERN (\S+) EXCLUDE", rules)
+    return {
+        function
+        for header in (TOP / "include/gradfold").glob("*.h")
+        if header.name not in internal
+        for function in re.findall(r"(?m)^GF_API [^(;]*\b(gf_\w+)\(", header.read_text("utf-8"))
+    }
+
+
+def test_a_table_of_the_reference_names_each_installed_function():
+    """The headers that MkDocs appends to the page do not count."""
+    rows = re.findall(r"(?m)^\|.*", (TOP / "docs/reference/api.md").read_text("utf-8"))
+    named = set(re.findall(r"`(gf_\w+)", "".join(rows)))
+    functions = installed_functions()
+    assert "gf_push" in functions
+    assert not functions - named
+
+
+def test_the_installed_headers_declare_at_most_75_functions():
+    """Each of them must stay compatible for good."""
+    assert len(installed_functions()) <= 75
+
+
+def test_a_page_cites_each_benchmark():
+    """tests/README.md lists all benchmarks, so it does not count."""
+    readers = [*(TOP / "docs").rglob("*.md"), TOP / "README.md", TOP / ".github/CONTRIBUTING.md"]
+    readers.append(TOP / "tests/run")  # prints gpu_report
+    text = "".join(path.read_text("utf-8") for path in readers)
+    cited = set(re.findall(r"tests/benchmarks/(\w+)(?![\w-])", text))
+    files = (TOP / "tests/benchmarks").iterdir()
+    programs = {path.name for path in files if path.is_file() and not path.suffix}
+    assert not programs - cited, "cite these benchmarks, or delete them"

@@ -29,7 +29,6 @@ from gradfold._version import VERSION as __version__
 if TYPE_CHECKING:
     from gradfold import testing as testing
     from gradfold._client.client import Client, ServerInfo, connect, narrow
-    from gradfold._client.communicator import Collective, Communicator, Rank, ShardServer
     from gradfold._client.job import Job, Node, Part, Round
     from gradfold._client.operation import Operation, wait_any
     from gradfold._client.quantization import Quantized, dequantize, quantize
@@ -72,8 +71,6 @@ __all__ = [
     "Cancelled",
     "ChecksumMismatch",
     "Client",
-    "Collective",
-    "Communicator",
     "Conflict",
     "DeadlineExceeded",
     "DtypeMismatch",
@@ -85,7 +82,6 @@ __all__ = [
     "InvalidArgument",
     "Job",
     "Malformed",
-    "Rank",
     "NoMemory",
     "LoopInfo",
     "Node",
@@ -104,7 +100,6 @@ __all__ = [
     "Round",
     "ServerInfo",
     "ShapeMismatch",
-    "ShardServer",
     "StaleRound",
     "SystemFailure",
     "TooLarge",
@@ -125,7 +120,6 @@ __all__ = [
 _MODULES = (
     "errors",
     "_client.client",
-    "_client.communicator",
     "_elastic.loop",
     "_client.job",
     "_client.operation",

@@ -2,6 +2,7 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "gradfold/communicator.h"
 #include "plan.h"
 #include "scenario.h"
 

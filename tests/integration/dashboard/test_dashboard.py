@@ -207,7 +207,7 @@ class Dashboard(unittest.TestCase):
     def test_a_notice_is_shown_as_text(self):
         part = gradfold.Part("noticed", "keys")
         self.client.create_job(part, [], 1, durability="memory", internal=True)
-        self.client.put(part, "notice", "rank 2 on <b>beta</b> is missing".ljust(1024, "."))
+        self.client._put(part, "notice", "rank 2 on <b>beta</b> is missing".ljust(1024, "."))
         self.open("noticed", text="rank 2 on <b>beta</b> is missing")
         self.assertEqual(len(self.browser.text("[data-is=notice]")), 1024)
         self.client.delete_job("noticed")

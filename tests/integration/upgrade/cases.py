@@ -236,12 +236,15 @@ class KeysInMemory:
     """Keys end with the server, so both halves find none."""
 
     def before(self, client):
+        # This file also runs with the package of 0.16, in which these methods were public.
+        put = getattr(client, "_put", None) or client.put
+        read = getattr(client, "_read", None) or client.read
         assert client.create_job("keys", [], 1, durability="memory").created
         for key in ("kept", "deleted"):
-            client.put("keys", key, key)
-        client.put("keys", "deleted", None)
-        client.put("keys", "kept", "", if_absent=True)
-        assert client.read("keys") == {"kept": "kept"}
+            put("keys", key, key)
+        put("keys", "deleted", None)
+        put("keys", "kept", "", if_absent=True)
+        assert read("keys") == {"kept": "kept"}
 
     after = before
 

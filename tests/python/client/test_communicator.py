@@ -8,6 +8,7 @@ import pytest
 from harness import list_of
 
 import gradfold
+from gradfold._client.communicator import Communicator
 
 RANKS = range(3)
 
@@ -17,7 +18,7 @@ def communicators(servers, name):
     with contextlib.ExitStack() as stack:
         yield [
             stack.enter_context(
-                gradfold.Communicator(name, "all", rank, len(RANKS), address=list_of(servers[:2]))
+                Communicator(name, "all", rank, len(RANKS), address=list_of(servers[:2]))
             )
             for rank in RANKS
         ]
@@ -113,3 +114,8 @@ def test_unfit_arrays_are_refused_and_break_nothing(communicators):
     with pytest.raises(gradfold.InvalidArgument):
         first.all_reduce(np.ones(2, np.int32), "mean")
     wait_all(communicator.barrier() for communicator in communicators)
+
+
+def test_what_only_the_backend_needs_is_private():
+    assert not {"Collective", "Communicator", "Rank", "ShardServer"} & set(dir(gradfold))
+    assert not {"put", "read"} & set(dir(gradfold.Client))

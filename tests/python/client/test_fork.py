@@ -13,6 +13,7 @@ import pytest
 from server import SCALE
 
 import gradfold
+from gradfold._client.communicator import Communicator, Rank
 
 BIG = 1 << 18  # elements; smaller sums do not lie in a segment
 SECONDS = 30 * SCALE
@@ -135,12 +136,10 @@ def shared_mappings():
 
 
 def test_a_child_has_no_shared_memory_of_a_communicator(address, name):
-    ranks = [gradfold.Rank(machine, rank) for rank, machine in enumerate([0, 0, 1])]
+    ranks = [Rank(machine, rank) for rank, machine in enumerate([0, 0, 1])]
     with contextlib.ExitStack() as stack:
         communicators = [
-            stack.enter_context(
-                gradfold.Communicator(name, "all", rank, 3, address=address, ranks=ranks)
-            )
+            stack.enter_context(Communicator(name, "all", rank, 3, address=address, ranks=ranks))
             for rank in range(3)
         ]
         for _ in range(2):  # the ranks continue after the fork

@@ -13,6 +13,7 @@ from proxy import Proxy
 from server import wait_until
 
 import gradfold
+from gradfold._client.communicator import Communicator
 
 W = {"weight": np.arange(6, dtype=np.float32)}
 WAITING_FUNCTIONS = ("_run_signal_handlers", "wait_any")
@@ -75,7 +76,7 @@ CALLS = {
     "push": lambda client, job: client.push(job, 0, 0, 0, W),
     "pull": lambda client, job: client.pull(job, 0),
     "push_pull": lambda client, job: client.push_pull(job, 0, 0, 0, W),
-    "put": lambda client, job: client.put(job, "key", ""),
+    "put": lambda client, job: client._put(job, "key", ""),
 }
 
 
@@ -98,7 +99,7 @@ def test_ctrl_c_interrupts_connecting(what):
             if what == "client":
                 gradfold.connect(address, connect_timeout=math.inf)
             else:
-                gradfold.Communicator("job", "run", 0, 2, address=address)
+                Communicator("job", "run", 0, 2, address=address)
 
 
 def test_ctrl_c_in_a_wait_cancels_no_operation(client, name):

@@ -100,15 +100,13 @@ def test_the_pages_quote_the_elastic_examples():
     [
         ("worker", pasted("docs/recipes.md", "cc -o worker"), "test accuracy"),
         ("mean", pasted("docs/push-pull.md", "cc -o mean"), "mean: 1.5 15"),
-        ("sum", pasted("docs/collectives.md", "cc -o sum"), "sum: 2 4 6"),
     ],
-    ids=["worker", "mean", "sum"],
+    ids=["worker", "mean"],
 )
 def test_the_c_program_is_built_and_adds(tmp_path, name, commands, result):
     library = Path(os.environ["GRADFOLD_LIBRARY"])
     job = "c-digits" if name == "worker" else "example"
     (tmp_path / "mean.c").write_text(pasted("docs/push-pull.md", "gf_pull(", "c"))
-    (tmp_path / "sum.c").write_text(pasted("docs/collectives.md", "gf_all_reduce(", "c"))
     for folder in ("client", "tests"):
         (tmp_path / folder).symlink_to(TOP / folder)
     (tmp_path / "gradfold.pc").write_text(
@@ -176,13 +174,6 @@ loss_of = lambda model, x: model(x).square().mean()
     )
     said = run_script(tmp_path, "serve job\npython3 train.py\npython3 train.py")
     assert "resumes from step 40" in said and "computed twice" not in said, said
-
-
-def test_the_numpy_program_takes_a_mean(tmp_path):
-    (tmp_path / "mean.py").write_text(pasted("docs/collectives.md", "Communicator(", "python"))
-    commands = pasted("docs/collectives.md", "python3 mean.py")
-    said = run_script(tmp_path, f"serve example\n{commands}\nwait $!")
-    assert said.count("mean: 0.5") == 2, said
 
 
 @pytest.mark.slow

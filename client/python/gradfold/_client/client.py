@@ -859,9 +859,9 @@ class Client:
             return arrays_module.memory_of(array).view(given_dtype)
         return array
 
-    # -- Key-value store --------------------------------------------------------------------------
+    # -- Key-value store, internal to the backend -------------------------------------------------
 
-    def put(
+    def _put(
         self,
         job: AnyJob,
         key: str,
@@ -887,7 +887,7 @@ class Client:
         text = ffi.NULL if value is None else _without_nul(value)
         self._run(lib.gf_put, _key_arguments(job, key, timeout), text, bool(if_absent))
 
-    def read(self, job: AnyJob, prefix: str = "", timeout: float | None = None) -> dict[str, str]:
+    def _read(self, job: AnyJob, prefix: str = "", timeout: float | None = None) -> dict[str, str]:
         """Returns the keys that begin with `prefix` and their values, in the order of their puts.
 
         Args:
@@ -919,10 +919,10 @@ class Client:
         if not isinstance(job, Job):
             return
         try:
-            self.read(job, timeout=timeout)
+            self._read(job, timeout=timeout)
         except errors.NotFound:
             try:  # the same read without the id of the job
-                self.read(job.part, timeout=timeout)
+                self._read(job.part, timeout=timeout)
             except errors.NotFound:
                 return  # no job has this part now, so the call itself decides
             raise

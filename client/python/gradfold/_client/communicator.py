@@ -1,4 +1,4 @@
-"""Collectives for NumPy arrays, on the communicator of the C library."""
+"""The communicator of the C library, an internal part of the backend for torch.distributed."""
 
 import collections
 import contextlib
@@ -138,7 +138,7 @@ class Communicator:
 
     Example:
         ```python
-        with gradfold.Communicator("train", "attempt-1", rank, world_size=4) as comm:
+        with Communicator("train", "attempt-1", rank, world_size=4) as comm:
             comm.all_reduce(gradient, "mean").wait()
         ```
 

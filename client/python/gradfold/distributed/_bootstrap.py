@@ -101,7 +101,7 @@ class Topology(NamedTuple):
         if text is not None:
             client.create_job(part, [], 1, durability="memory", internal=True, timeout=CALL_SECONDS)
             text = text.encode()[:_NOTICE_BYTES].decode(errors="ignore")
-        client.put(part, _NOTICE, text, if_absent=if_absent, timeout=CALL_SECONDS)
+        client._put(part, _NOTICE, text, if_absent=if_absent, timeout=CALL_SECONDS)
 
     def client(self) -> Client:
         return self.main.client if self.main else _named_client()
@@ -323,7 +323,7 @@ def _delete_earlier_parts(client: Client, job: str) -> None:
                 list(pool.map(delete, parts))
     # InvalidArgument means that the part is durable. Such a part cannot have a notice.
     with contextlib.suppress(errors.NotFound, errors.InvalidArgument):
-        client.put(Part(job, _NOTICE_PART), _NOTICE, None)
+        client._put(Part(job, _NOTICE_PART), _NOTICE, None)
 
 
 @functools.cache
