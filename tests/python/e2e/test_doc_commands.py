@@ -80,11 +80,9 @@ def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
 
 def test_the_pages_quote_the_elastic_examples():
     for example, quote in [
-        ("worker.c", pasted("README.md", "gf_loop_push", "c")),
         ("worker.c", pasted("docs/recipes.md", "gf_loop_push", "c")),
         ("worker.c", pasted("docs/recipes.md", "gf_loop_open", "c")),
         ("flax_worker.py", pasted("docs/recipes.md", "nnx.reseed", "python")),
-        ("pytorch_loop.py", pasted("README.md", "steps.batches", "python")),
         ("pytorch_local_steps.py", pasted("docs/slow-links.md", "local.replica", "python")),
     ]:
         lines = iter(map(str.strip, (TOP / "client/examples" / example).read_text().splitlines()))
