@@ -1,15 +1,16 @@
 /* The threads that write to the state directory. They also read the blobs that clients pull.
  *
- * 1. A writer is woken for sums, for a piece of a body, and when a reply waits for records. Other
- *    records wait for such a reply, or for a second at most. So a small round needs one write.
- * 2. The writer takes a task from the store, runs it without the mutex, and ends it.
- * 3. Replies that have waited for these records are sent. A connection whose body is written
- *    continues. A round whose sums are written is closed.
+ * 1. A writer is woken for sums, for a piece of a body, and when a reply waits for records.
+ *    Other records wait up to a second for such an occasion, so that a small round needs only
+ *    one write.
+ * 2. The writer takes a task from the store, and runs it without holding the mutex.
+ * 3. The server then continues whatever waited for the task: it sends replies, reads more of a
+ *    body, or closes a round.
  *
- * The default state directory is never synced. There, a short write to the page cache takes less
- * time than to wake a writer and to be woken by it. So a loop does steps 2 and 3 of a small round
- * itself. But such a write can hang, too. So the first loop never writes: it answers /readyz, and
- * gives new connections to loops that are not held up.
+ * If the state directory is never synced, as by default, an event loop writes a small round
+ * itself. A short write to the page cache is faster than waking a thread. The first loop never
+ * writes, because even such a write can hang, and that loop must still answer /readyz and accept
+ * connections.
  *
  * What can go wrong:
  *   2  the disk is full       the store keeps the records, and the writer tries again. The log and

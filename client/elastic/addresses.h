@@ -1,8 +1,10 @@
-/* Turns the user's list into servers. A DNS name stands for all its addresses, and is looked up
- * again periodically. So workers follow servers that are replaced one by one.
+/* Turns the user's list of addresses into servers. A DNS name stands for all of its addresses,
+ * and is looked up periodically, so that workers can follow servers that are replaced one by
+ * one.
  *
- * The server of a member also tells the addresses of the other members. They are *learned*: the
- * list keeps them after their source is gone, and nobody waits for one that does not answer. */
+ * A member's server also reports the addresses of the other members. The list keeps these
+ * *learned* addresses even if that server fails. A worker does not wait for them, because most
+ * are dead in a long job. */
 #pragma once
 
 #include "elastic/server_list.h"

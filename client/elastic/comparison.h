@@ -1,12 +1,12 @@
-/* Compares a worker with its job: when a step has its mean, the worker computes a micro-batch of it
- * again, whose fingerprint the job has.
+/* Checks that a worker computes the same gradients as the rest of its job. After a step has its
+ * mean, the worker recomputes a micro-batch of another worker, and compares the fingerprints.
  *
- * - A worker that joins does so in its first replay, which finds other data, code or devices, and in
- *   its last one, which finds another update. One that begins without a replay does so in its first
- *   steps, with a micro-batch of another worker.
- * - With local steps, a micro-batch takes as long as a whole step of the job. So a worker compares
- *   only one: in its last replay, or else in the first step that has a suitable fingerprint.
- * - A worker that keeps skipping does so to see whether it skips what others compute. */
+ * - A joining worker compares in its first replayed step, which reveals different data, code or
+ *   devices. It compares again in its last replayed step, which reveals a different update.
+ *   Without a replay, it compares in its first steps.
+ * - With local steps, a worker compares only once, because a micro-batch then takes as long as a
+ *   whole step.
+ * - A worker that skips many micro-batches in a row checks whether the others skip them too. */
 #pragma once
 
 #include "elastic/fingerprints.h"

@@ -1,17 +1,17 @@
-/* The determinism check finds programs that a replay would change:
+/* The determinism check finds programs whose result would depend on failures.
  *
- *   - The first micro-batch is computed twice. It must leave the state as it is. If its bytes
- *     differ, as with many GPU kernels, the worker only says so. With local steps it is computed
- *     once, because it is as long as a step, and the comparison with the job finds the same faults.
- *   - The second update is undone and made again. It must change the state, both times alike. The
- *     first update would not do: optimizers create their arrays in it. But a worker that has loaded
- *     a later checkpoint, and would next compute for the job, checks its first update, too.
- *   - elastic/comparison.h compares the worker with the job.
+ * - A worker computes its first micro-batch twice, which must not change the state. Different
+ *   gradients cause only a message, because many GPU kernels are not deterministic. With local
+ *   steps, the comparison in elastic/comparison.h replaces this slow repetition.
+ * - A worker undoes its second update and repeats it. Both must change the state in the same
+ *   way. The first update is unsuitable, because optimizers create their arrays in it. It is
+ *   checked only if the worker has loaded a checkpoint, and would otherwise push from an
+ *   unchecked state.
  *
- * States are compared by the hashes of their arrays. The only copy is for undoing the update.
+ * States are compared by the hashes of their arrays, so only undoing the update needs a copy.
  *
- * A worker that fails the check deletes a young job that it has trained, unless the job has other
- * workers. Otherwise a corrected program would continue from wrong steps. */
+ * A worker that fails the check deletes the job if the job is new and has no other workers.
+ * Otherwise, the corrected program would continue from the wrong steps. */
 #pragma once
 
 #include "elastic/loop_state.h"

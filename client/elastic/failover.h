@@ -1,7 +1,8 @@
 /* Chooses the coordinator, and notices when a worker must leave a server.
  *
- * There is no election. All workers rank the servers by the same facts, which their health checks
- * tell them. So workers that share a server end up at one coordinator. */
+ * Each worker ranks the servers by itself, from the answers to its health checks. All workers
+ * that share a server see the same answers, so they choose the same coordinator without an
+ * election. */
 #pragma once
 
 #include "elastic/server_list.h"

@@ -7,9 +7,9 @@
  * - A server is *unresponsive* if it refuses the connection, or leaves a health check without an
  *   answer for the timeout. It is *excluded* if the worker's requests stall on it for that long.
  *
- * A timeout runs only while the worker waits and some other server answers. Otherwise the fault
- * may be the worker's own, and there is no server to fail over to. A worker that copies its result
- * or ends needs no such witness, because it can do without the server. */
+ * A timeout runs only while the worker waits and some other server answers, because the fault may
+ * otherwise be the worker's own. It always runs for a worker that is copying its result or exiting,
+ * because that worker can do without the server. */
 #pragma once
 
 #include "elastic/server_list.h"

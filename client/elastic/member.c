@@ -1,11 +1,13 @@
-/* gf_member: decides whether a machine may train. docs/design/members.md has the reasons.
+/* gf_member decides whether a machine may train. A machine that returns with an old checkpoint
+ * must not, because it would publish a stale model. docs/design/members.md explains the rules.
  *
- * 1. A member begins as GF_STAGE_WAITING. It asks its own server, the addresses of its join command,
- *    and all members that its disk remembers.
- * 2. It joins as soon as it meets a member that trains.
- * 3. Otherwise it joins only if it is the job's first machine, if it knows that no other member has
- *    continued without it, or if a shared checkpoint folder or the user decides.
- * 4. From then on it notes who takes part in the job's steps, for its next start.
+ * 1. A member starts in GF_STAGE_WAITING. It contacts its own server, the addresses in its join
+ *    command, and all members that its disk remembers.
+ * 2. It joins as soon as it meets a member that is training.
+ * 3. Otherwise it joins only if it is the job's first machine, if it has learned that no other
+ *    member continued without it, if a shared checkpoint folder shows the newest step, or if the
+ *    user has passed --continue-alone.
+ * 4. After joining, it records which members take part in each step, for its own next start.
  *
  * A member that has not joined starts its workers only to load the result of a finished job.
  *

@@ -1,9 +1,9 @@
-/* How long a worker's exchanges take with each server. The coordinator leaves out slow servers by
- * these times: see the message ServerPath.
+/* Measures how long a worker's exchanges with each server take, so that the coordinator can
+ * leave out slow servers. The message ServerPath carries these times.
  *
- * An exchange is a whole push, and the wait for the means after the end of that step. The workers keep
- * the times, so they outlive a coordinator. A time expires, so that a server that was left out gets a
- * new trial. */
+ * An exchange consists of a push and the wait for its step's means. The workers store the times,
+ * so that a failover does not lose them. Each time expires, so that a server that was left out
+ * is tried again. */
 #pragma once
 
 #include "elastic/placement.h"

@@ -1,22 +1,21 @@
 /* A worker's side of one step. docs/design/elastic.md shows the messages.
  *
- * 1. After ORDER_START, the worker pulls the means.
+ * 1. After ORDER_START, the worker sends its pulls, which wait for the means.
  * 2. It claims work, and waits for an order.
- * 3. ORDER_COMPUTE: it adds the micro-batches of the assignment, and reports before each further
- *    one. After the last, it begins to push the sum, and goes back to 2. With several servers, it
- *    also pushes the markers of elastic/placement.h.
- * 4. ORDER_DONE: it waits for the rest of the means.
+ * 3. After ORDER_COMPUTE, it adds the micro-batches of its assignment, and reports its progress
+ *    before each one. It then starts to push the sum, and returns to 2. With several servers, it
+ *    also pushes the markers that elastic/placement.h describes.
+ * 4. After ORDER_DONE, it waits for the remaining means.
  *
- * On a long path, ORDER_DONE usually brings the worker's assignment of the next step. The worker then
- * begins that step at 3, without asking, which saves two round trips. It may always ask instead: its
- * next claim returns the assignment.
+ * On a long path, ORDER_DONE usually includes the assignment for the next step. The worker can
+ * then start that step at 3, which saves two round trips.
  *
- * A job's only worker *keeps* the mean instead: if it has the whole step, it pulls nothing, rounds its
- * own sum, and tells the servers only that. They then lack the mean, so a worker that joins needs a
- * checkpoint. From the answer that tells of a second worker on, sums are pushed again.
+ * A job's only worker *keeps* the mean: it rounds its own sum, and pushes no gradient. The
+ * servers then lack that mean, so a joining worker needs a checkpoint. The worker pushes its
+ * sums again as soon as an answer mentions a second worker.
  *
- * If the assignment is of no use any more, the answer to a report says so, and it is dropped. Any
- * other fault is a failure, after which elastic/recovery.h begins the step again. */
+ * A worker drops its assignment if the coordinator answers that it is no longer needed. After
+ * any other problem, elastic/recovery.h restarts the step. */
 #pragma once
 
 #include "elastic/means.h"

@@ -7,9 +7,9 @@
  *   3. The first route that connects is used. Until both have failed, the one that has failed is
  *      tried again. So a proxy that hangs does not delay the connection to a server that starts.
  *
- * The route on which the server has last answered changes step 2. After the proxy, both routes
- * begin at once. After the direct route, a refusal means that the server is down: the proxy would
- * only delay a failover, or carry all gradients after a restart.
+ * If the server last answered through the proxy, both routes begin at once. If it last answered
+ * directly, a refusal means that it is down, and the proxy is not tried. The proxy would only delay
+ * the failover, or carry all gradients after the server's restart.
  *
  * The proxy is never asked for a loopback address, which would be the proxy's own machine. */
 #pragma once

@@ -1,13 +1,14 @@
-/* Spreads busy connections over the loops. When a connection is accepted, nobody knows whether it
- * will carry gradients or only keys. But one loop can encrypt, copy or check only so many bytes a
- * second.
+/* Spreads busy connections over the event loops, because one loop can encrypt, copy and check
+ * only a limited number of bytes per second. It moves them later, because a new connection does
+ * not show whether it will carry gradients.
  *
- * 1. A connection is *busy* from its first MARK_BYTES on, until it has needed BUSY_MS for as many.
- *    Bytes do not count if they are those of small requests. Bytes in shared memory count, too.
- * 2. At each such mark, it moves if another loop has at least two busy connections fewer.
- * 3. Its loop stops polling. When libuv has closed the handle, the other loop gets the connection
- *    as if it had been accepted. Bytes that are half received or half sent move with it, and so
- *    do its buffers and views.
+ * 1. A connection is *busy* as long as it carries MARK_BYTES within BUSY_MS. Bytes in shared
+ *    memory count, but those of small requests do not.
+ * 2. After each MARK_BYTES, the connection moves if another loop has at least two fewer busy
+ *    connections.
+ * 3. The old loop stops polling. When libuv has closed its handle, the new loop takes the
+ *    connection as if it had accepted it, together with its buffers, its views and any partly
+ *    transferred frame.
  *
  * What can go wrong:
  *   2  the thread pool reads a header or copies a push for the connection: a later turn moves it

@@ -1,17 +1,16 @@
-/* The coordinator's side of a failover. docs/design/elastic.md has the rules.
+/* The coordinator's side of a failover. docs/design/elastic.md explains the rules.
  *
- * A *placement* is an unbroken sequence of steps, with the servers that hold their means. The
- * coordinator has its chunks in the part without a name, and each other server in a *gradient
- * shard*. No server talks to another, so the workers create these parts.
+ * A *placement* is a set of servers that sum the gradients of consecutive steps. The coordinator
+ * stores its chunks in the job's unnamed part, and each other server in a part called a
+ * *gradient shard*. The workers create these parts, because servers never talk to each other.
  *
- * There is one recovery for all faults: the coordinator opens an empty placement at the most recent
- * position that a responsive worker has or may load. No state moves, and only the open step is
- * lost.
+ * After any failure, the coordinator opens an empty placement at the most recent position that a
+ * responsive worker holds or can load. No state moves, and only the open step is lost.
  *
- * A job also changes its servers without a fault, if core/elastic/server_choice.h chooses different
- * ones. That happens when the last worker reaches a step. If the job drops a server, it loses what
- * the earlier workers have begun of that step. If it adds one, those workers wait instead. If the
- * coordinator itself is left out, it sends each worker to one *successor* before the next step. */
+ * Without a failure, a job changes its servers between two steps, if
+ * core/elastic/server_choice.h chooses different ones. Before a server is added, the first
+ * workers wait for the others, so that no work is repeated. Nobody waits before a server is
+ * dropped. A coordinator that is itself dropped sends all workers to one *successor*. */
 #pragma once
 
 #include "core/elastic/elastic_job.h"

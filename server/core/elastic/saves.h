@@ -1,33 +1,34 @@
-/* When an elastic job saves a checkpoint, and whose state that is.
+/* Decides when an elastic job saves a checkpoint, and which worker's state it saves.
  *
- * 1. The first worker that arrives at a step finds a checkpoint due, and the coordinator *orders*
- *    it. A job has one order at a time.
- * 2. Each worker reports the hash of its state. The first hash that two workers report wins. With
- *    fewer than three workers, or after a timeout, any hash does. Fewer NaNs always win.
- * 3. One worker with that hash uploads its state, if possible one on the coordinator's machine.
- *    Those that agree compute meanwhile. The others wait, and then load the checkpoint.
- * 4. The checkpoint is committed when its step has a mean, because then the state has given finite
- *    gradients. It is committed at once if it is a result, if it is the first after a restart of
- *    the timer, or if an export or a leaving worker waits for it.
+ * 1. When a checkpoint is due and the first worker reaches a step, the coordinator *orders* the
+ *    checkpoint. A job has at most one such order.
+ * 2. Each worker reports the hash of its state. The first hash that two workers report wins.
+ *    With fewer than three workers, or after a timeout, one report is enough. A state with fewer
+ *    NaNs always beats one with more.
+ * 3. One worker with the winning hash uploads its state, preferably one on the coordinator's
+ *    machine. Workers with the same hash continue to compute. The others wait, and then load the
+ *    checkpoint.
+ * 4. The checkpoint is committed when its step has a mean, which shows that the state gives
+ *    finite gradients. It is committed at once if it is the job's result, if it is the first
+ *    after the timer has restarted, or if an export or a leaving worker waits for it.
  *
- * Checkpoints go by time, unless the workers set checkpoint_every. One is due after 20 times the
- * duration of a save, so saves take about 5 % of the time. A worker with a short life would never
- * see one. So the timer restarts with each failover, and after a time without workers: the first
- * checkpoint is due at once, and the interval then doubles up to that limit. A new job saves its
- * first step, and then has the usual interval: nothing has shown yet that its workers' lives are
- * short, and on a slow link the doubling would take much of its first minutes.
+ * Unless the workers set checkpoint_every, a checkpoint is due after 20 times the duration of a
+ * save, so that saving takes about 5 % of the time. The wait of workers that have lost a vote
+ * counts towards that duration, because workers with different arithmetic lose every vote.
  *
- * An export, or a worker that needs a checkpoint, waits for 4 saves. That doubles each time the
- * worker fails to catch up.
+ * After a failover or a time without workers, a checkpoint is due at once, and the interval then
+ * doubles up to its usual length. Short-lived workers would otherwise never save. A new job
+ * saves its first step and then uses the usual interval, because the doubling is costly on a
+ * slow link.
  *
- * Workers with unequal arithmetic lose each vote, and so miss the step of each checkpoint. Their wait
- * counts like the duration of a save. Otherwise the winner would compute each second step alone.
+ * If an export or a worker needs a checkpoint, it is due after 4 times the duration of a save.
+ * That factor doubles each time the worker fails to catch up.
  *
- * A worker that leaves waits for a checkpoint of its step, also if others stay. They may be about to
- * leave, too, and one that has begun the next step could not finish it alone in time.
+ * A leaving worker waits for a checkpoint of its step even if others stay, because they may be
+ * about to leave too.
  *
- * The order lapses if its saver leaves, is unresponsive or keeps retrying, or if no worker has the
- * state any more. */
+ * An order is cancelled if its uploader leaves, becomes unresponsive or keeps retrying, or if no
+ * worker holds the state any more. */
 #pragma once
 
 #include "core/elastic/elastic_job.h"

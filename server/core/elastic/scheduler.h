@@ -1,21 +1,20 @@
 /* Decides what a waiting worker of an elastic job does next. The decision is a pure function of
- * what the workers have reported, and of the assignments that the step has pushes of. There is no
- * stored plan.
+ * the workers' reports and of the step's pushes, so the server stores no plan.
  *
- * The first of these that applies is the decision:
- * 1. An assignment has some of its chunks, and nobody holds it: the worker computes that assignment
- *    again.
- * 2. Micro-batches are free: the worker gets as many as let the step end soonest, if the other
- *    workers take theirs when they are ready. If pushes are cheap, it gets them in small
- *    assignments.
- * 3. The assignees of an assignment are unresponsive or clearly slower: the worker does that work,
- *    too. This is speculative execution, as in MapReduce.
- * 1 and 2 do not apply if a different worker is about to come, and would be faster.
+ * The first of these rules that applies is used:
+ * 1. If only some chunks of an assignment have arrived, and its worker is gone, the waiting
+ *    worker recomputes that assignment.
+ * 2. If micro-batches are unassigned, the worker gets the number that lets the step end soonest.
+ *    If pushes are cheap, it gets them in several small assignments.
+ * 3. If the worker of an assignment is unresponsive or clearly slower, the waiting worker
+ *    computes that assignment too. This is speculative execution, as in MapReduce.
+ * Rules 1 and 2 are skipped if a faster worker is about to ask for work.
  *
- * If workers prefetch their data, each worker has a part of the step, and gets those micro-batches
- * first. It must load any others before it can begin them, so 2 and 3 count that time.
+ * A worker that prefetches its data first gets the micro-batches that it has prefetched. For all
+ * others, rules 2 and 3 add the time for loading them.
  *
- * A wrong decision costs only time: core/rounds/partial_sums.h lets each micro-batch count once. */
+ * A wrong decision costs only time, because core/rounds/partial_sums.h counts each micro-batch
+ * once. */
 #pragma once
 
 #include <stdbool.h>

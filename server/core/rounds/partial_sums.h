@@ -1,15 +1,15 @@
-/* The assignments that a round of an elastic job has pushes of.
+/* Records which micro-batches a round of an elastic job has received, so that each counts once.
  *
- * 1. The first accepted chunk of an assignment fixes its micro-batches for the round. Any push that
- *    overlaps them, and is not of the same assignment, is refused. So each micro-batch counts once
- *    in each chunk, whoever has assigned the work.
- * 2. A chunk that has all micro-batches is complete. Its nodes are divided by the sum of the
- *    weights, and can be pulled while other chunks still arrive.
- * 3. The micro-batches of an assignment that has all chunks are final. So the round closes as any
- *    other.
+ * 1. The first accepted chunk of an assignment fixes that assignment's range of micro-batches. A
+ *    push with an overlapping but different range is refused.
+ * 2. A chunk is complete when it contains all micro-batches. It is then divided by the sum of
+ *    their weights, and can be pulled while other chunks are still arriving.
+ * 3. When all chunks of an assignment have arrived, its micro-batches count as final. The round
+ *    then closes by the same rule as a round of plain pushes.
  *
- * A job's only worker *keeps* the mean of its step: it sends one push in place of all chunks. That
- * must be the round's only push, so either the round has the mean, or just that worker has. */
+ * A job's only worker *keeps* the mean of its step, and sends one push without a gradient
+ * instead of all chunks. The round accepts that only as its sole push, so a step never has two
+ * means. */
 #pragma once
 
 #include "base/error.h"

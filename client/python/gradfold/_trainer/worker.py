@@ -1,9 +1,8 @@
 """The hooks that make a Trainer of one process a worker of an ElasticLoop.
 
-1. The worker joins before the first epoch. It begins the loop's step before the callbacks of an
-   epoch, or else in `get_batch_samples`. The state says where that step lies in the data. Earlier
-   epochs do not happen. For earlier steps of its epoch, the Trainer gets no batches, and does
-   nothing. This one path serves a join, a freeze, and a Trainer's own checkpoint.
+1. The worker joins the job before the first epoch, and the job's state tells it where to continue
+   in the data. It skips earlier epochs, and gives the Trainer no batches for earlier steps of the
+   current epoch. That serves a join, a frozen worker and a Trainer's own checkpoint alike.
 2. The first call of `training_step` computes the batches that the server assigns to this worker,
    and puts the sum of all workers into the gradients. The other calls of the step do nothing.
 3. The Trainer clips, updates, logs, evaluates and saves as always. Each worker evaluates by itself.
@@ -12,7 +11,7 @@
 
 With local steps, a step of the job is an outer step: see outer_steps.py.
 
-Seeds follow the work: there is one for each batch that is read or computed, and for each update.
+Each batch and each update has its own seed, so the result does not depend on who computes it.
 
 What can go wrong:
   2  the job has advanced without this worker, as after a freeze. The Trainer makes an update with
