@@ -167,7 +167,8 @@ _TRAINER = "transformers.trainer:Trainer"
 
 IMPORT_HOOKS = Feature(
     title="the hooks on imports",
-    why="gradfold adapts a library when the script imports it. Python has no hook for that moment.",
+    why="gradfold wraps Python's module loader, because it must adapt a library at the moment "
+    "when the script imports it, and Python has no hook for that.",
     may_replace=_in("importlib.machinery:SourceFileLoader()", "exec_module"),
     may_read=_in("importlib.machinery:ModuleSpec()", "_initializing"),
 )
@@ -175,11 +176,9 @@ IMPORT_HOOKS = Feature(
 
 BACKEND = Feature(
     title="the backend of `torch.distributed`",
-    why='Applies once a script names the backend "gradfold". A subgroup inherits that name, but '
-    "tensor parallelism and HSDP need NCCL within a machine, and a backend cannot pass a group to "
-    "another one. `split_group()` refuses backends in Python. Before PyTorch 2.16, such a backend "
-    "cannot report that a call is complete. Before 2.14, PyTorch neither finds it by its name nor "
-    "compiles its collectives, so there `Backend.__new__` is wrapped at `import torch`.",
+    why="gradfold replaces the functions that create subgroups, so that a subgroup within one "
+    "machine can use NCCL. It would otherwise inherit gradfold's backend. The other patches serve "
+    "PyTorch before 2.16, which supports backends written in Python only partly.",
     oldest=_OLDEST_TORCH,
     replaces=_in(_GROUPS, "_new_process_group_helper", "split_group"),
     reads=(
@@ -218,9 +217,9 @@ BACKEND = Feature(
 
 FSDP2_PREFETCH = Feature(
     title="the asynchronous prefetch of FSDP2",
-    why="Applies only to the process groups of this backend. FSDP2 prefetches with a blocking "
-    "call. With NCCL, that blocks only a side stream. A backend on the host would block the "
-    "script, so nothing would be prefetched.",
+    why="gradfold makes FSDP2's prefetch asynchronous for its own process groups. FSDP2 uses a "
+    "blocking call, which blocks only a side stream with NCCL, but would block the whole script "
+    "with gradfold.",
     loss="Steps are slower, because all-gathers do not overlap with the computation",
     replaces=_in(_FSDP2_GROUP, "_prefetch_unshard"),
     reads=_in(f"{_FSDP2_GROUP}()", "unshard_async_op", "mesh_info"),
@@ -229,9 +228,9 @@ FSDP2_PREFETCH = Feature(
 
 COMPRESSION = Feature(
     title="`GRADFOLD_COMPRESSION`",
-    why="Applies only if the variable is set. A backend cannot tell gradients from other tensors, "
-    "so each DDP model gets a communication hook. The public method would make the hook a part of "
-    "each copy and pickle of the model.",
+    why="If this variable is set, gradfold gives each DDP model a communication hook, because a "
+    "backend cannot tell gradients from other tensors. It avoids the public method, which would "
+    "put the hook into every copy and pickle of the model.",
     oldest=_OLDEST_TORCH,
     replaces=_in(_DDP, "register_comm_hook"),
     reads=(
@@ -254,7 +253,9 @@ TRL_METHODS = (
 )
 LOCAL_STEPS = Feature(
     title="local steps",
-    why="They do not call the optimizer's step(), so they must refuse an optimizer with hooks.",
+    why="gradfold reads the optimizer's private lists of hooks, so that it can refuse an "
+    "optimizer that has any. Local steps never call the optimizer's step(), so the hooks would "
+    "not run.",
     reads=(
         *_in("torch.optim:Adam()", "_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"),
         *_in(
@@ -264,10 +265,9 @@ LOCAL_STEPS = Feature(
 )
 ELASTIC_TRAINER = Feature(
     title="a Trainer as an elastic worker",
-    why="A callback can neither skip a step nor replace its gradients. One of the workers that "
-    "share a directory saves, and all need the best model. TRL keeps the numbers of its log in "
-    "private attributes. For GRPO and RLOO, gradfold resets TRL's count of batches and its "
-    "completions, so that a worker generates only for its own prompts.",
+    why="gradfold replaces methods of the Trainer, because a callback can neither skip a step "
+    "nor replace its gradients. It also accesses private attributes of TRL's trainers, to combine "
+    "the metrics of all workers, and to let each worker generate only for its own prompts.",
     oldest="5.6",
     replaces=(
         *_in(_TRAINER, "train", "get_batch_samples", "training_step", "log"),
@@ -293,8 +293,8 @@ ELASTIC_TRAINER = Feature(
 
 DATA_LOADERS = Feature(
     title="the protection of data loaders from SIGTERM",
-    why="Applies only under `gradfold worker`. PyTorch's loader processes end at each SIGTERM, but "
-    "a worker that leaves needs them for the rest of its step.",
+    why="Under `gradfold worker`, gradfold keeps the DataLoader's processes alive after SIGTERM, "
+    "because a leaving worker needs them to finish its step.",
     loss="A SIGTERM that also reaches the loader processes loses the steps since the last "
     "checkpoint",
     replaces=(
@@ -309,8 +309,8 @@ DATA_LOADERS = Feature(
 
 FABRIC_BACKWARD = Feature(
     title="`Steps.backward()` with Lightning Fabric",
-    why="With mixed precision, Fabric refuses a backward pass that it has not started, because the "
-    "loss may lack its scale. `Steps` applies that scale, but cannot reach the `Fabric` object.",
+    why="gradfold turns off Fabric's check that each backward pass was started through Fabric. "
+    "The check guards against a loss without its scale, but `Steps` applies that scale itself.",
     may_replace=_in("lightning_fabric.wrappers", "_in_fabric_backward"),
 )
 

@@ -34,9 +34,9 @@ def page():
 def _section(feature):
     text = feature.why
     if feature.loss:
-        text += f" **If a name is missing:** {feature.loss}."
+        text += f" If the library lacks a name in this table, this feature turns itself off. {feature.loss}."
     elif feature.needs:
-        text += " **A missing name is an error.**"
+        text += " If the library lacks a name in this table, gradfold raises an error."
     title = feature.title[0].upper() + feature.title[1:]
     lines = [
         f"### {title}",
