@@ -10,6 +10,7 @@ from pathlib import Path
 PAGE = Path(__file__).parents[3] / "docs/design/clients.md"
 
 _TITLE = "## Patches of other libraries\n"
+_IF_MISSING = "If one of the following attributes does not exist in the installed version, gradfold"
 _HEAD = """\
 <!-- Made from client/python/_gradfold_startup/patches.py by tests/lint/rules/patches.py. -->
 
@@ -34,9 +35,10 @@ def page():
 def _section(feature):
     text = feature.why
     if feature.loss:
-        text += f" If the library lacks a name in this table, this feature turns itself off. {feature.loss}."
+        loss = feature.loss[0].lower() + feature.loss[1:]
+        text += f" {_IF_MISSING} turns this feature off. In that case, {loss}."
     elif feature.needs:
-        text += " If the library lacks a name in this table, gradfold raises an error."
+        text += f" {_IF_MISSING} raises an error."
     title = feature.title[0].upper() + feature.title[1:]
     lines = [
         f"### {title}",
