@@ -141,7 +141,8 @@ bool difference_is_rounding(const struct layout *layout, struct gradient_differe
          * pass then still has the rounding of 16 bits. */
         is_coarse |= has_16_bits || (dtype == GF_F32 && difference.has_same_loss);
         /* With local steps, the least difference can move a rounded change by a whole unit. */
-        is_coarse |= dtype == GF_I32 && layout->rounding != ROUNDING_OFF;
+        const bool is_integer_matrix = dtype == GF_I32 && layout->arrays[i].ndim >= 2;
+        is_coarse |= is_integer_matrix && layout->rounding != ROUNDING_OFF;
     }
     return difference.distance <= (is_coarse ? COARSE_ROUNDING : ROUNDING);
 }

@@ -40,10 +40,10 @@ KILL_STEP = 18
 def descendants(parent: int) -> list[int]:
     """Returns the ids of all processes that this process has started, directly or not."""
     children: dict[int, list[int]] = {}
-    for stat in Path("/proc").glob("[0-9]*/stat"):
+    for name in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError):  # the process has just ended
-            after_name = stat.read_bytes().rpartition(b")")[2].split()
-            children.setdefault(int(after_name[1]), []).append(int(stat.parent.name))
+            after_command = Path("/proc", name, "stat").read_bytes().rpartition(b")")[2].split()
+            children.setdefault(int(after_command[1]), []).append(int(name))
     family = list(children.get(parent, []))
     for member in family:
         family += children.get(member, [])
@@ -64,14 +64,12 @@ class Machine:
         self.process: Process = cluster.start(
             *command, CUDA_VISIBLE_DEVICES="", OMP_NUM_THREADS="1", **variables
         )
-        cluster.wait_until(
-            lambda: "starting the worker" in self.process.output(), f"{name}'s start"
-        )
         # The server and the worker have sessions of their own, and the server outlives the command.
         # A handle still names its process then, whereas an id may have gone to a stranger.
         self._handles: list[int] = []
-        self._note_descendants()
         cluster.stack.callback(self.power_off)
+        cluster.wait_until(lambda: "starting the worker" in self.process.output(), name)
+        self._note_descendants()
 
     def _note_descendants(self) -> None:
         for process_id in descendants(self.process.child.pid):

@@ -709,7 +709,7 @@ class Worker:
         else:
             control = self._stops.call_event(event, args, state, control, **kwargs)
         if event in ("on_step_end", "on_epoch_end") and control.should_evaluate:
-            self._check_steps()
+            self._check_steps(is_last=control.should_training_stop)
             self._has_evaluated = True
             self._seed("evaluation", self._job_step)
         return control
