@@ -50,7 +50,6 @@ def installed_functions():
     """Returns the names of the functions that `cmake --install` publishes."""
     rules = (TOP / "client/install.cmake").read_text("utf-8")
     internal = re.findall(r"PATTERN (\S+) EXCLUDE", rules)
-    internal.append("job.h")  # until structures replace most of its functions
     return {
         function
         for header in (TOP / "include/gradfold").glob("*.h")
