@@ -167,8 +167,8 @@ static json_t *node_json(const gf_node *node)
     /* The * leaves out a member that is NULL. */
     return json_pack("{s:s*, s:s, s:o, s:o*, s:o*, s:o*}", "name",
                      node->name[0] != '\0' ? node->name : NULL, "dtype", gf_dtype_name(node->dtype),
-                     "shape", shape, "requires_grad", node->requires_grad ? NULL : json_false(),
-                     "auxiliary", node->is_auxiliary ? json_true() : NULL, "expected",
+                     "shape", shape, "requires_grad", node->frozen ? json_false() : NULL,
+                     "auxiliary", node->auxiliary ? json_true() : NULL, "expected",
                      node->expected > 0 ? json_integer(node->expected) : NULL);
 }
 
@@ -184,34 +184,31 @@ static const char *word_of(const char *const words[], int value)
 static json_t *spec_json(const gf_job *job)
 {
     json_t *nodes = json_array();
-    gf_node node;
-    for (uint64_t id = 0; gf_job_node(job, id, &node); id++)
-        json_array_append_new(nodes, node_json(&node));
-    return json_pack("{s:s, s:I, s:I, s:I, s:s, s:s, s:s, s:I, s:s, s:b, s:I, s:o}", "name",
-                     gf_job_name(job), "world_size", (json_int_t)gf_job_world_size(job), "quorum",
-                     (json_int_t)gf_job_quorum(job), "grace_ms", (json_int_t)gf_job_grace_ms(job),
-                     "reduction", word_of(reductions, (int)gf_job_reduction(job)), "accumulation",
-                     word_of(accumulations, (int)gf_job_accumulation(job)), "non_finite",
-                     word_of(non_finites, (int)gf_job_non_finite(job)), "retain_rounds",
-                     (json_int_t)gf_job_retain_rounds(job), "durability",
-                     word_of(durabilities, (int)gf_job_durability(job)), "error_feedback",
-                     (int)gf_job_error_feedback(job), "round_bytes",
-                     (json_int_t)gf_job_round_bytes(job), "nodes", nodes);
+    for (uint64_t id = 0; id < job->n_nodes; id++)
+        json_array_append_new(nodes, node_json(&job->nodes[id]));
+    return json_pack(
+        "{s:s, s:I, s:I, s:I, s:s, s:s, s:s, s:I, s:s, s:b, s:I, s:o}", "name", job->name,
+        "world_size", (json_int_t)job->world_size, "quorum", (json_int_t)job->quorum, "grace_ms",
+        (json_int_t)job->grace_ms, "reduction", word_of(reductions, (int)job->reduction),
+        "accumulation", word_of(accumulations, (int)job->accumulation), "non_finite",
+        word_of(non_finites, (int)job->non_finite), "retain_rounds", (json_int_t)job->retain_rounds,
+        "durability", word_of(durabilities, (int)job->durability), "error_feedback",
+        (int)job->error_feedback, "round_bytes", (json_int_t)job->round_bytes, "nodes", nodes);
 }
 
 static json_t *rounds_json(const gf_job *job)
 {
     json_t *rounds = json_array();
-    gf_round round;
-    for (size_t i = 0; gf_job_round(job, i, &round); i++) {
+    for (size_t i = 0; i < job->n_rounds; i++) {
+        const gf_round *round = &job->rounds[i];
         json_t *final = json_array();
-        for (size_t j = 0; j < round.n_final_workers; j++)
-            json_array_append_new(final, json_integer(round.final_workers[j]));
+        for (size_t j = 0; j < round->n_final_workers; j++)
+            json_array_append_new(final, json_integer(round->final_workers[j]));
         json_array_append_new(
-            rounds, json_pack("{s:I, s:s, s:o, s:I, s:I, s:I}", "round", (json_int_t)round.round,
-                              "state", text_round_state(round.state), "final_workers", final,
-                              "pushes", (json_int_t)round.pushes, "bytes", (json_int_t)round.bytes,
-                              "age_ms", (json_int_t)round.age_ms));
+            rounds, json_pack("{s:I, s:s, s:o, s:I, s:I, s:I}", "round", (json_int_t)round->round,
+                              "state", text_round_state(round->state), "final_workers", final,
+                              "pushes", (json_int_t)round->pushes, "bytes",
+                              (json_int_t)round->bytes, "age_ms", (json_int_t)round->age_ms));
     }
     return rounds;
 }
@@ -220,34 +217,34 @@ static void print_elastic_rules(const gf_job *job)
 {
     printf("job %s: elastic, %" PRIu32 " micro-batch%s in a step, keeps the means of %" PRIu32
            " step%s\n",
-           gf_job_name(job), gf_job_world_size(job), gf_job_world_size(job) == 1 ? "" : "es",
-           gf_job_retain_rounds(job), text_plural(gf_job_retain_rounds(job)));
-    printf("`gradfoldctl status %s` shows the progress and the workers\n", gf_job_name(job));
+           job->name, job->world_size, job->world_size == 1 ? "" : "es", job->retain_rounds,
+           text_plural(job->retain_rounds));
+    printf("`gradfoldctl status %s` shows the progress and the workers\n", job->name);
 }
 
 static void print_rules(const gf_job *job)
 {
     printf("job %s: %" PRIu32 " worker%s, %s, %s, %s NaN and infinity, keeps %" PRIu32
            " closed round%s\n",
-           gf_job_name(job), gf_job_world_size(job), text_plural(gf_job_world_size(job)),
-           gf_job_reduction(job) == GF_MEAN ? "mean" : "sum",
-           gf_job_accumulation(job) == GF_IN_ORDER ? "in order of arrival" : "exact",
-           gf_job_non_finite(job) == GF_PROPAGATE ? "accepts" : "refuses",
-           gf_job_retain_rounds(job), text_plural(gf_job_retain_rounds(job)));
-    if (gf_job_durability(job) == GF_IN_MEMORY)
+           job->name, job->world_size, text_plural(job->world_size),
+           job->reduction == GF_MEAN ? "mean" : "sum",
+           job->accumulation == GF_IN_ORDER ? "in order of arrival" : "exact",
+           job->non_finite == GF_PROPAGATE ? "accepts" : "refuses", job->retain_rounds,
+           text_plural(job->retain_rounds));
+    if (job->durability == GF_IN_MEMORY)
         printf("the job ends with the server\n");
-    if (gf_job_quorum(job) < gf_job_world_size(job))
-        printf("a round closes %s after %" PRIu32 " worker%s final\n",
-               text_ms(gf_job_grace_ms(job)).text, gf_job_quorum(job),
-               gf_job_quorum(job) == 1 ? " is" : "s are");
+    if (job->quorum < job->world_size)
+        printf("a round closes %s after %" PRIu32 " worker%s final\n", text_ms(job->grace_ms).text,
+               job->quorum, job->quorum == 1 ? " is" : "s are");
 }
 
 static int name_column_width(const gf_job *job)
 {
     int width = (int)strlen("NAME");
-    gf_node node;
-    for (uint64_t id = 0; gf_job_node(job, id, &node); id++)
-        width = (int)strlen(node.name) > width ? (int)strlen(node.name) : width;
+    for (uint64_t id = 0; id < job->n_nodes; id++) {
+        const int length = (int)strlen(job->nodes[id].name);
+        width = length > width ? length : width;
+    }
     return width;
 }
 
@@ -262,26 +259,26 @@ static void print_shape(const gf_node *node)
 static void print_nodes(const gf_job *job)
 {
     const int width = name_column_width(job);
-    gf_node node;
     printf("\n%6s  %-*s  %-8s  %-22s  %s\n", "NODE", width, "NAME", "DTYPE", "SUM IS READY",
            "SHAPE");
-    for (uint64_t id = 0; gf_job_node(job, id, &node); id++) {
+    for (uint64_t id = 0; id < job->n_nodes; id++) {
+        const gf_node *node = &job->nodes[id];
         struct short_text ready = text_printf("at the end of a round");
-        if (!node.requires_grad)
+        if (node->frozen)
             ready = text_printf("never (frozen)");
-        else if (node.expected > 0)
-            ready = text_printf("after %" PRIu32 " contribution%s", node.expected,
-                                text_plural(node.expected));
-        printf("%6" PRIu64 "  %-*s  %-8s  %-22s  ", id, width, node.name, gf_dtype_name(node.dtype),
-               ready.text);
-        print_shape(&node);
+        else if (node->expected > 0)
+            ready = text_printf("after %" PRIu32 " contribution%s", node->expected,
+                                text_plural(node->expected));
+        printf("%6" PRIu64 "  %-*s  %-8s  %-22s  ", id, width, node->name,
+               gf_dtype_name(node->dtype), ready.text);
+        print_shape(node);
     }
 }
 
 /* The elastic loop cuts a large gradient into flat slices, and names only the first. */
 static bool is_later_slice(const gf_node *node)
 {
-    return !node->is_auxiliary && node->name[0] == '\0' && node->ndim == 1;
+    return !node->auxiliary && node->name[0] == '\0' && node->ndim == 1;
 }
 
 /* Prints the size of the gradient that begins with the node `first`, whose id is `id`. */
@@ -292,14 +289,13 @@ static void print_gradient_size(const gf_job *job, uint64_t id, const gf_node *f
         return;
     }
     /* A flat node may be a slice, and the next slice on this server may be of a different array. */
-    if (gf_job_server_count(job) > 1) {
+    if (job->n_servers > 1) {
         puts("unknown to this server");
         return;
     }
     uint64_t elements = first->shape[0], slices = 1;
-    gf_node next;
-    for (; gf_job_node(job, id + slices, &next) && is_later_slice(&next); slices++)
-        elements += next.shape[0];
+    for (; id + slices < job->n_nodes && is_later_slice(&job->nodes[id + slices]); slices++)
+        elements += job->nodes[id + slices].shape[0];
     if (slices == 1)
         print_shape(first);
     else /* no server knows the shape of a gradient that is cut */
@@ -309,33 +305,34 @@ static void print_gradient_size(const gf_job *job, uint64_t id, const gf_node *f
 /* Prints the arrays of an elastic job's program. The loop adds auxiliary nodes for its own use. */
 static void print_gradients(const gf_job *job)
 {
-    const uint32_t servers = gf_job_server_count(job);
+    const uint32_t servers = job->n_servers;
     const int width = name_column_width(job);
-    gf_node node;
     if (servers > 1)
         printf("the gradients are spread over %" PRIu32
                " servers; the table has those that begin on this server\n",
                servers);
     printf("\n%-*s  %-8s  %s\n", width, "NAME", "DTYPE", "SIZE");
-    for (uint64_t id = 0; gf_job_node(job, id, &node); id++) {
+    for (uint64_t id = 0; id < job->n_nodes; id++) {
+        const gf_node *node = &job->nodes[id];
         const bool is_first_array = id == 0 && servers == 1; /* a single array may have no name */
-        if (node.is_auxiliary || (is_later_slice(&node) && !is_first_array))
+        if (node->auxiliary || (is_later_slice(node) && !is_first_array))
             continue;
-        printf("%-*s  %-8s  ", width, node.name, gf_dtype_name(node.dtype));
-        print_gradient_size(job, id, &node);
+        printf("%-*s  %-8s  ", width, node->name, gf_dtype_name(node->dtype));
+        print_gradient_size(job, id, node);
     }
 }
 
 static void print_rounds(const gf_job *job, bool is_elastic)
 {
-    gf_round round;
     printf("\n%8s  %-8s  %13s  %8s  %10s  %s\n", is_elastic ? "STEP" : "ROUND", "STATE",
            is_elastic ? "MICRO-BATCHES" : "FINAL WORKERS", "PUSHES", "BYTES", "AGE");
-    for (size_t i = 0; gf_job_round(job, i, &round); i++)
-        printf("%8" PRIu64 "  %-8s  %13s  %8" PRIu64 "  %10s  %s\n", round.round,
-               text_round_state(round.state),
-               text_printf("%zu/%" PRIu32, round.n_final_workers, gf_job_world_size(job)).text,
-               round.pushes, text_bytes(round.bytes).text, text_ms(round.age_ms).text);
+    for (size_t i = 0; i < job->n_rounds; i++) {
+        const gf_round *round = &job->rounds[i];
+        printf("%8" PRIu64 "  %-8s  %13s  %8" PRIu64 "  %10s  %s\n", round->round,
+               text_round_state(round->state),
+               text_printf("%zu/%" PRIu32, round->n_final_workers, job->world_size).text,
+               round->pushes, text_bytes(round->bytes).text, text_ms(round->age_ms).text);
+    }
 }
 
 static void print_job(const gf_job *job, bool is_elastic)
@@ -354,8 +351,8 @@ static void print_job(const gf_job *job, bool is_elastic)
  * describes the part "checkpoint", whose rules have no meaning. */
 static void print_job_without_means(const gf_job *job)
 {
-    printf("job %s: elastic; this server coordinates no steps of the job\n", gf_job_name(job));
-    printf("`gradfoldctl status %s` shows the step and the coordinator\n", gf_job_name(job));
+    printf("job %s: elastic; this server coordinates no steps of the job\n", job->name);
+    printf("`gradfoldctl status %s` shows the step and the coordinator\n", job->name);
 }
 
 /* The protocol gives each elastic job a part of this name: see docs/reference/protocol.md. */
@@ -365,7 +362,7 @@ static bool has_checkpoint_part(gf_client *client, const gf_job *job)
     gf_job *described = NULL;
     gf_error error;
     const gf_code code =
-        gf_job_describe(client, gf_job_name(job), &part, GF_DEFAULT_TIMEOUT, &described, &error);
+        gf_job_describe(client, job->name, &part, GF_DEFAULT_TIMEOUT, &described, &error);
     gf_job_free(described);
     return code == GF_OK;
 }
@@ -383,8 +380,7 @@ enum exit_status describe_command(const struct command_line *line)
                        JSON_COMPACT);
     } else if (status == STATUS_DONE) {
         const bool is_elastic = has_checkpoint_part(client, job);
-        gf_node first;
-        if (is_elastic && !gf_job_node(job, 0, &first))
+        if (is_elastic && job->n_nodes == 0)
             print_job_without_means(job);
         else
             print_job(job, is_elastic);
@@ -420,7 +416,7 @@ enum exit_status close_command(const struct command_line *line)
     enum exit_status status = command_connect(line, &client);
     if (status == STATUS_DONE && command_line_text(line, "round") == NULL) {
         status = fetch_job(client, name, &job);
-        round = status == STATUS_DONE ? gf_job_open_round(job) : 0;
+        round = status == STATUS_DONE ? job->open_round : 0;
     }
     if (status == STATUS_DONE) {
         gf_code code =
@@ -568,8 +564,8 @@ static enum exit_status jobs_of_server(const struct command_line *line, const ch
     gf_code code = gf_job_list(client, GF_DEFAULT_TIMEOUT, &names, &error);
     if (code != GF_OK)
         return print_call(code, &error, NULL, "list the jobs of", address);
-    for (size_t i = 0; i < gf_job_names_count(names); i++)
-        json_object_set_new(jobs, gf_job_names_get(names, i), json_null());
+    for (size_t i = 0; i < names->n_names; i++)
+        json_object_set_new(jobs, names->names[i], json_null());
     gf_job_names_free(names);
     return STATUS_DONE;
 }

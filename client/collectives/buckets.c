@@ -195,23 +195,37 @@ gf_code buckets_begin_step(struct buckets *buckets, const struct shards *shards,
     return GF_OK;
 }
 
-static gf_spec *bucket_spec(const struct bucket *bucket, const struct shards *shards, size_t shard)
+/* Starts the request that creates the bucket's part on a shard. */
+static gf_code bucket_create_part(const struct bucket *bucket, const struct shards *shards,
+                                  size_t shard, struct shard_request *request, gf_push_args push,
+                                  gf_error *error)
 {
-    gf_spec *spec = shard_part_spec(shards, &bucket->shards[shard].part, true);
-    if (spec == NULL)
-        return NULL;
-    gf_spec_set_reduction(spec, GF_MEAN);
-    gf_spec_set_error_feedback(spec, true);
-    for (uint64_t index = 0; index < bucket->n_chunks; index++) {
-        const uint64_t count = count_of_chunk(bucket, index);
-        if (bucket->places[index].shard == shard) {
-            const uint64_t node = gf_spec_add_node(spec, NULL, bucket->format, &count, 1);
-            gf_spec_expect(spec, node, shards->group->workers);
-            gf_spec_mark_auxiliary(spec, node);
-        }
+    gf_node *nodes = calloc(bucket->n_chunks + 1, sizeof *nodes);
+    uint64_t *counts = calloc(bucket->n_chunks + 1, sizeof *counts);
+    if (nodes == NULL || counts == NULL) {
+        free(nodes);
+        free(counts);
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a part");
     }
-    gf_spec_mark_auxiliary(spec, gf_spec_add_node(spec, NULL, GF_F32, NULL, 0));
-    return spec;
+    gf_job_args spec = shard_part_spec(shards);
+    spec.reduction = GF_MEAN;
+    spec.error_feedback = true;
+    spec.nodes = nodes;
+    for (uint64_t index = 0; index < bucket->n_chunks; index++) {
+        if (bucket->places[index].shard != shard)
+            continue;
+        counts[index] = count_of_chunk(bucket, index);
+        nodes[spec.n_nodes++] = (gf_node){.dtype = bucket->format,
+                                          .shape = &counts[index],
+                                          .ndim = 1,
+                                          .expected = shards->group->workers,
+                                          .auxiliary = true};
+    }
+    nodes[spec.n_nodes++] = (gf_node){.dtype = GF_F32, .auxiliary = true};
+    const gf_code code = shard_request_start(request, shards, &spec, push, 1, error);
+    free(nodes);
+    free(counts);
+    return code;
 }
 
 void bucket_reserve(struct bucket *bucket, const struct shards *shards, const struct chunk *chunk,
@@ -237,8 +251,9 @@ gf_code bucket_send(const struct bucket *bucket, const struct shards *shards,
                                .weight = shards->group->local_size};
     request->gradients[0] = (gf_gradient){
         .node = place.node, .data = wire, .bytes = gf_dtype_bytes(bucket->format, count)};
-    gf_spec *spec = request->creates ? bucket_spec(bucket, shards, place.shard) : NULL;
-    return shard_request_start(request, shards, spec, push, 1, error);
+    if (request->creates)
+        return bucket_create_part(bucket, shards, place.shard, request, push, error);
+    return shard_request_start(request, shards, NULL, push, 1, error);
 }
 
 /* All workers have pushed to the buckets' successor, so none uses the replaced parts. */

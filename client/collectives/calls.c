@@ -32,13 +32,15 @@ static gf_code calls_begin_round(struct calls *calls, const struct shards *shard
         calls->votes[i] = (struct call_vote){calls->waiting[i]->hash, 1};
     shard_request_reserve(request, shards, &calls->part, true, false);
     request->gradients[0] = (gf_gradient){.data = calls->sums, .bytes = sizeof calls->sums};
-    gf_spec *spec =
-        request->creates ? shard_part_spec(shards, &calls->part, !calls->is_shown) : NULL;
-    if (spec != NULL)
-        gf_spec_mark_auxiliary(spec, gf_spec_add_node(spec, "calls", GF_I64, &count, 1));
+    const gf_node node = {
+        .name = "calls", .dtype = GF_I64, .shape = &count, .ndim = 1, .auxiliary = true};
+    gf_job_args spec = shard_part_spec(shards);
+    spec.nodes = &node;
+    spec.n_nodes = 1;
+    spec.internal = !calls->is_shown;
     const gf_push_args push = {.tensors = &(gf_tensor){0, GF_I64, &count, 1, calls->votes},
                                .n_tensors = 1};
-    return shard_request_start(request, shards, spec, push, 1, error);
+    return shard_request_start(request, shards, &spec, push, 1, error);
 }
 
 /* After a failure, the oldest call ends the communicator, so no further round begins. */

@@ -27,16 +27,14 @@ gf_code notices_init(struct notices *notices, const struct shards *shards, const
     *notices = (struct notices){.shards = shards};
     snprintf(notices->owner, sizeof notices->owner, "%s", parent ? parent : shards->group->name);
     snprintf(notices->part, sizeof notices->part, "%s.notices", notices->owner);
-    gf_spec *spec = gf_spec_new(shards->group->job, 1);
-    if (spec == NULL)
-        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a part");
-    gf_spec_set_part(spec, &(gf_part){.name = notices->part}, true);
-    gf_spec_set_durability(spec, GF_IN_MEMORY);
-    gf_spec_set_retain_rounds(spec, 1);
-    const gf_code code =
-        gf_job_create(main_client(notices), spec, GF_DEFAULT_TIMEOUT, NULL, NULL, error);
-    gf_spec_free(spec);
-    return code;
+    const gf_job_args spec = {.size = sizeof spec,
+                              .name = shards->group->job,
+                              .world_size = 1,
+                              .durability = GF_IN_MEMORY,
+                              .retain_rounds = 1,
+                              .internal = true,
+                              .part = &(gf_part){.name = notices->part}};
+    return gf_job_create(main_client(notices), &spec, NULL, error);
 }
 
 static gf_code notices_put(const struct notices *notices, const char *key, const char *value)
@@ -199,10 +197,10 @@ static void delete_parts(const struct comm_group *group, const struct shard *sha
     gf_job_names *names = NULL;
     if (gf_job_list_parts(shard->control, group->job, &part, CONTROL_MS, &names, NULL) != GF_OK)
         return;
-    const size_t n = gf_job_names_count(names);
+    const size_t n = names->n_names;
     gf_op **ops = calloc(n + 1, sizeof(gf_op *));
     for (size_t i = 0; ops != NULL && i < n; i++) {
-        part.name = gf_job_names_get(names, i);
+        part.name = names->names[i];
         if (strncmp(part.name, group->name, prefix_bytes) == 0 && part.name[prefix_bytes] == '.' &&
             strcmp(part.name, kept) != 0)
             job_delete_start(shard->control, group->job, &part, CONTROL_MS, &ops[i], NULL);

@@ -313,32 +313,41 @@ gf_code shards_take_slot(struct shards *shards, const struct plan *plan, struct 
     return GF_OK;
 }
 
-gf_spec *shard_part_spec(const struct shards *shards, const struct shard_part *part, bool internal)
+gf_job_args shard_part_spec(const struct shards *shards)
 {
-    gf_spec *spec = gf_spec_new(shards->group->job, shards->group->workers);
-    if (spec == NULL)
-        return NULL;
-    gf_spec_set_part(spec, &(gf_part){part->name, part->shard->number}, internal);
-    gf_spec_set_durability(spec, GF_IN_MEMORY);
-    gf_spec_set_retain_rounds(spec, 1);
-    gf_spec_set_non_finite(spec, GF_PROPAGATE);
-    return spec;
+    return (gf_job_args){.size = sizeof(gf_job_args),
+                         .name = shards->group->job,
+                         .world_size = shards->group->workers,
+                         .non_finite = GF_PROPAGATE,
+                         .durability = GF_IN_MEMORY,
+                         .retain_rounds = 1,
+                         .timeout_ms = GF_NO_TIMEOUT,
+                         .internal = true};
 }
 
+struct slot_spec {
+    gf_job_args args;
+    gf_node nodes[SHARD_REQUEST_NODES_MAX];
+    uint64_t counts[SHARD_REQUEST_NODES_MAX];
+};
+
 /* Node i has 2^i elements. */
-static gf_spec *slot_spec(const struct shards *shards, const struct chunk *chunk,
-                          const struct shard_part *slot, gf_dtype dtype)
+static void slot_spec_init(struct slot_spec *spec, const struct shards *shards,
+                           const struct chunk *chunk, gf_dtype dtype)
 {
     const gf_collective *collective = chunk->collective;
     const uint64_t bytes = chunk->is_small ? SMALL_CHUNK_BYTES : CHUNK_BYTES_MAX;
-    gf_spec *spec = shard_part_spec(shards, slot, true);
-    if (spec == NULL)
-        return NULL;
-    for (uint64_t count = 1; gf_dtype_bytes(dtype, count) <= bytes; count *= 2)
-        gf_spec_mark_auxiliary(spec, gf_spec_add_node(spec, NULL, dtype, &count, 1));
-    gf_spec_set_reduction(spec, collective->reduction);
-    gf_spec_set_round_bytes(spec, collective->dtype != 0 ? shards->group->workers * bytes : bytes);
-    return spec;
+    size_t n = 0;
+    for (; n < SHARD_REQUEST_NODES_MAX && gf_dtype_bytes(dtype, UINT64_C(1) << n) <= bytes; n++) {
+        spec->counts[n] = UINT64_C(1) << n;
+        spec->nodes[n] =
+            (gf_node){.dtype = dtype, .shape = &spec->counts[n], .ndim = 1, .auxiliary = true};
+    }
+    spec->args = shard_part_spec(shards);
+    spec->args.nodes = spec->nodes;
+    spec->args.n_nodes = n;
+    spec->args.reduction = collective->reduction;
+    spec->args.round_bytes = collective->dtype != 0 ? shards->group->workers * bytes : bytes;
 }
 
 bool shard_request_reads_in_place(const struct shard_request *request, const struct shards *shards,
@@ -373,8 +382,9 @@ gf_code shard_request_through_slot(struct shard_request *request, const struct s
         .tensors = tensors,
         .n_tensors = push != NULL ? n : 0,
         .weight = collective->reduction == GF_MEAN ? shards->group->local_size : 1};
-    gf_spec *spec = request->creates ? slot_spec(shards, chunk, request->part, dtype) : NULL;
-    return shard_request_start(request, shards, spec, args, pull != NULL ? n : 1, error);
+    struct slot_spec spec;
+    slot_spec_init(&spec, shards, chunk, dtype);
+    return shard_request_start(request, shards, &spec.args, args, pull != NULL ? n : 1, error);
 }
 
 /* -- Requests ---------------------------------------------------------------------------------- */
@@ -424,17 +434,18 @@ void shard_request_release(struct shard_request *request)
 }
 
 gf_code shard_request_start(struct shard_request *request, const struct shards *shards,
-                            gf_spec *spec, gf_push_args push, size_t n_gradients, gf_error *error)
+                            const gf_job_args *spec, gf_push_args push, size_t n_gradients,
+                            gf_error *error)
 {
     const gf_part name = {request->part->name, request->part->shard->number};
     gf_client *client = request->connection->client;
     gf_code code = GF_OK;
     request->n_gradients = n_gradients;
-    if (request->creates)
-        code = spec == NULL
-                   ? report(error, GF_CLIENT_NO_MEMORY, "no memory for a part")
-                   : job_create_start(client, spec, GF_NO_TIMEOUT, &request->creation, error);
-    gf_spec_free(spec);
+    if (request->creates) {
+        gf_job_args creation = *spec;
+        creation.part = &name;
+        code = job_create_start(client, &creation, &request->creation, error);
+    }
     push.size = sizeof push;
     push.job = shards->group->job;
     push.part = &name;
@@ -496,11 +507,10 @@ void shards_name_missing(const struct shards *shards, const struct shard_part *p
     const struct shard *awaited = part->shard;
     const gf_part name = {part->name, awaited->number};
     gf_job *job = NULL;
-    gf_round open;
-    if (gf_job_describe(awaited->control, shards->group->job, &name, PING_MS, &job, NULL) ==
-            GF_OK &&
-        gf_job_round(job, gf_job_round_count(job) - 1, &open) && open.round == round)
-        name_absent_workers(shards->group, &open, words);
+    const gf_code code =
+        gf_job_describe(awaited->control, shards->group->job, &name, PING_MS, &job, NULL);
+    if (code == GF_OK && job->open_round == round)
+        name_absent_workers(shards->group, &job->rounds[job->n_rounds - 1], words);
     gf_job_free(job);
     if (words->text[0] == '\0')
         words_add(words, "the server %s", awaited->address);

@@ -134,14 +134,15 @@ gf_code shard_request_through_slot(struct shard_request *request, const struct s
                                    const struct chunk *chunk, const uint8_t *push, uint8_t *pull,
                                    gf_error *error);
 
-/* Returns the spec of a part without nodes, or NULL without memory. */
-gf_spec *shard_part_spec(const struct shards *shards, const struct shard_part *part, bool internal);
+/* Returns the spec of a part without nodes. shard_request_start() sets its `part`. */
+gf_job_args shard_part_spec(const struct shards *shards);
 
 /* Starts a reserved request, and pulls `n_gradients` of request->gradients.
- * spec: is freed; needed only if the request creates its part. push: its job, part, round, worker
- * and `final` are set here. */
+ * spec: borrowed for the call; read only if the request creates its part. push: its job, part,
+ * round, worker and `final` are set here. */
 gf_code shard_request_start(struct shard_request *request, const struct shards *shards,
-                            gf_spec *spec, gf_push_args push, size_t n_gradients, gf_error *error);
+                            const gf_job_args *spec, gf_push_args push, size_t n_gradients,
+                            gf_error *error);
 
 /* Returns true unless the request is in flight. Copies completed sums out of shared memory. */
 bool shard_request_has_ended(struct shard_request *request);

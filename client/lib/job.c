@@ -4,8 +4,11 @@
 #include "lib/spec.h"
 #include "link/report.h"
 
-struct gf_job {
-    Gradfold__V1__JobStatus *status;
+struct job_snapshot {
+    gf_job job;                      /* first, so that gf_job_free() finds the snapshot */
+    Gradfold__V1__JobStatus *status; /* owns the names, shapes and lists of workers */
+    gf_node *nodes;
+    gf_round *rounds;
 };
 
 gf_code constant_check(const ProtobufCEnumDescriptor *type, int value, const char *what,
@@ -40,6 +43,65 @@ static gf_code job_check_constants(const Gradfold__V1__JobStatus *status, gf_err
     return code;
 }
 
+static const char *job_text(const char *text)
+{
+    return text != NULL ? text : "";
+}
+
+static gf_node job_read_node(const Gradfold__V1__Node *node)
+{
+    return (gf_node){.name = job_text(node->name),
+                     .shape = node->shape,
+                     .ndim = node->n_shape,
+                     .dtype = (gf_dtype)node->dtype,
+                     .expected = node->expected,
+                     .frozen = !node->requires_grad,
+                     .auxiliary = node->auxiliary};
+}
+
+static gf_round job_read_round(const Gradfold__V1__RoundStatus *round)
+{
+    return (gf_round){.round = round->round,
+                      .state = (gf_round_state)round->state,
+                      .final_workers = round->final_workers,
+                      .n_final_workers = round->n_final_workers,
+                      .pushes = round->pushes,
+                      .bytes = round->bytes,
+                      .age_ms = round->age_ms};
+}
+
+static void job_snapshot_fill(struct job_snapshot *snapshot)
+{
+    const Gradfold__V1__JobStatus *status = snapshot->status;
+    const Gradfold__V1__JobSpec *spec = status->spec;
+    for (size_t i = 0; i < spec->n_nodes; i++)
+        snapshot->nodes[i] = job_read_node(spec->nodes[i]);
+    for (size_t i = 0; i < status->n_rounds; i++)
+        snapshot->rounds[i] = job_read_round(status->rounds[i]);
+    snapshot->job = (gf_job){
+        .size = sizeof(gf_job),
+        .name = job_text(spec->name),
+        .part = job_text(spec->part),
+        .id = status->job_id,
+        .n_servers = spec->placement == NULL ? 1 : 1 + (uint32_t)spec->placement->n_servers,
+        .nodes = snapshot->nodes,
+        .n_nodes = spec->n_nodes,
+        .rounds = snapshot->rounds,
+        .n_rounds = status->n_rounds,
+        .open_round = status->rounds[status->n_rounds - 1]->round,
+        .world_size = spec->world_size,
+        .quorum = spec->quorum,
+        .grace_ms = spec->grace_ms,
+        .reduction = (gf_reduction)spec->reduction,
+        .accumulation = (gf_accumulation)spec->accumulation,
+        .non_finite = (gf_non_finite)spec->non_finite,
+        .durability = (gf_durability)spec->durability,
+        .retain_rounds = spec->retain_rounds,
+        .error_feedback = spec->error_feedback,
+        .round_bytes = spec->round_bytes,
+    };
+}
+
 gf_code job_take_status(Gradfold__V1__JobStatus **from, gf_job **job, gf_error *error)
 {
     Gradfold__V1__JobStatus *status = *from;
@@ -48,140 +110,30 @@ gf_code job_take_status(Gradfold__V1__JobStatus **from, gf_job **job, gf_error *
     gf_code code = job_check_constants(status, error);
     if (code != GF_OK)
         return code;
-    gf_job *made = malloc(sizeof *made);
-    if (made == NULL)
+    struct job_snapshot *snapshot = calloc(1, sizeof *snapshot);
+    if (snapshot == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a job");
-    made->status = status;
+    snapshot->nodes = calloc(status->spec->n_nodes + 1, sizeof *snapshot->nodes);
+    snapshot->rounds = calloc(status->n_rounds, sizeof *snapshot->rounds);
+    if (snapshot->nodes == NULL || snapshot->rounds == NULL) {
+        gf_job_free(&snapshot->job);
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a job");
+    }
+    snapshot->status = status;
     *from = NULL;
-    *job = made;
+    job_snapshot_fill(snapshot);
+    *job = &snapshot->job;
     return GF_OK;
 }
 
 void gf_job_free(gf_job *job)
 {
-    if (job == NULL)
+    struct job_snapshot *snapshot = (struct job_snapshot *)job;
+    if (snapshot == NULL)
         return;
-    gradfold__v1__job_status__free_unpacked(job->status, NULL);
-    free(job);
-}
-
-static const char *job_text(const char *text)
-{
-    return text != NULL ? text : "";
-}
-
-const char *gf_job_name(const gf_job *job)
-{
-    return job_text(job->status->spec->name);
-}
-
-const char *gf_job_part(const gf_job *job)
-{
-    return job_text(job->status->spec->part);
-}
-
-uint64_t gf_job_id(const gf_job *job)
-{
-    return job->status->job_id;
-}
-
-uint32_t gf_job_world_size(const gf_job *job)
-{
-    return job->status->spec->world_size;
-}
-
-uint32_t gf_job_quorum(const gf_job *job)
-{
-    return job->status->spec->quorum;
-}
-
-uint64_t gf_job_grace_ms(const gf_job *job)
-{
-    return job->status->spec->grace_ms;
-}
-
-gf_reduction gf_job_reduction(const gf_job *job)
-{
-    return (gf_reduction)job->status->spec->reduction;
-}
-
-gf_accumulation gf_job_accumulation(const gf_job *job)
-{
-    return (gf_accumulation)job->status->spec->accumulation;
-}
-
-gf_non_finite gf_job_non_finite(const gf_job *job)
-{
-    return (gf_non_finite)job->status->spec->non_finite;
-}
-
-gf_durability gf_job_durability(const gf_job *job)
-{
-    return (gf_durability)job->status->spec->durability;
-}
-
-uint32_t gf_job_retain_rounds(const gf_job *job)
-{
-    return job->status->spec->retain_rounds;
-}
-
-bool gf_job_error_feedback(const gf_job *job)
-{
-    return job->status->spec->error_feedback;
-}
-
-uint64_t gf_job_round_bytes(const gf_job *job)
-{
-    return job->status->spec->round_bytes;
-}
-
-size_t gf_job_node_count(const gf_job *job)
-{
-    return job->status->spec->n_nodes;
-}
-
-uint32_t gf_job_server_count(const gf_job *job)
-{
-    const Gradfold__V1__Placement *placement = job->status->spec->placement;
-    return placement == NULL ? 1 : 1 + (uint32_t)placement->n_servers;
-}
-
-bool gf_job_node(const gf_job *job, uint64_t node, gf_node *out)
-{
-    if (node >= gf_job_node_count(job))
-        return false;
-    const Gradfold__V1__Node *from = job->status->spec->nodes[node];
-    *out = (gf_node){.name = job_text(from->name),
-                     .shape = from->shape,
-                     .ndim = from->n_shape,
-                     .dtype = (gf_dtype)from->dtype,
-                     .requires_grad = from->requires_grad,
-                     .is_auxiliary = from->auxiliary,
-                     .expected = from->expected};
-    return true;
-}
-
-size_t gf_job_round_count(const gf_job *job)
-{
-    return job->status->n_rounds;
-}
-
-bool gf_job_round(const gf_job *job, size_t index, gf_round *out)
-{
-    if (index >= gf_job_round_count(job))
-        return false;
-    const Gradfold__V1__RoundStatus *from = job->status->rounds[index];
-    *out = (gf_round){.round = from->round,
-                      .state = (gf_round_state)from->state,
-                      .final_workers = from->final_workers,
-                      .n_final_workers = from->n_final_workers,
-                      .pushes = from->pushes,
-                      .bytes = from->bytes,
-                      .age_ms = from->age_ms};
-    return true;
-}
-
-uint64_t gf_job_open_round(const gf_job *job)
-{
-    return job->status->rounds[job->status->n_rounds - 1]->round;
+    if (snapshot->status != NULL)
+        gradfold__v1__job_status__free_unpacked(snapshot->status, NULL);
+    free(snapshot->nodes);
+    free(snapshot->rounds);
+    free(snapshot);
 }

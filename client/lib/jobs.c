@@ -12,30 +12,31 @@ enum {
     NAMES_MAX = 16384 /* most job names from one server; gradfoldd has at most 4,096 jobs */
 };
 
-struct gf_job_names {
-    size_t n;
+struct name_list {
+    gf_job_names names; /* first, so that gf_job_names_free() finds the list */
     char *list[];
 };
 
-gf_code job_create_start(gf_client *client, const gf_spec *spec, uint32_t timeout_ms, gf_op **op,
-                         gf_error *error)
+gf_code job_create_start(gf_client *client, const gf_job_args *args, gf_op **op, gf_error *error)
 {
-    if (spec->first_error.code != GF_OK)
-        return report_copy(error, &spec->first_error);
+    struct spec_message spec;
     Gradfold__V1__CreateJob create = GRADFOLD__V1__CREATE_JOB__INIT;
-    create.spec = (Gradfold__V1__JobSpec *)(uintptr_t)&spec->message;
+    create.spec = &spec.message;
     Gradfold__V1__Request *message = REQUEST(create_job, CREATE_JOB, &create);
-    const gf_part part = {.number = spec->message.number};
-    return call_submit(client, client_link(client, spec->message.name, &part), message, timeout_ms,
-                       op, error);
+    gf_code code = spec_message_init(&spec, args, error);
+    if (code == GF_OK)
+        code = call_submit(client, client_link(client, args->name, args->part), message,
+                           args->timeout_ms, op, error);
+    spec_message_free(&spec);
+    return code;
 }
 
 /* From now on, the name stands for this job. */
 static void job_learn(gf_client *client, struct job_address address, const gf_job *job)
 {
-    address.part = gf_job_part(job);
+    address.part = job->part;
     pthread_mutex_lock(&client->lock);
-    known_jobs_learn(client, address, gf_job_id(job), true);
+    known_jobs_learn(client, address, job->id, true);
     pthread_mutex_unlock(&client->lock);
 }
 
@@ -49,29 +50,34 @@ static gf_code job_identify(gf_client *client, struct job_address address,
     return code;
 }
 
-gf_code gf_job_create(gf_client *client, const gf_spec *spec, uint32_t timeout_ms, bool *created,
-                      gf_job **job, gf_error *error)
+gf_code gf_job_create(gf_client *client, const gf_job_args *args, gf_job **job, gf_error *error)
 {
     struct gf_op *op = NULL;
     gf_job *made = NULL;
-    const gf_part part = {spec->message.part, spec->message.number};
-    const struct job_address address = client_job_address(client, spec->message.name, &part);
+    gf_job_args known;
+    gf_code code = args_read(&known, sizeof known, args, "gf_job_args", error);
+    if (code != GF_OK)
+        return code;
+    if (known.name == NULL)
+        return report(error, GF_INVALID_ARGUMENT, "gf_job_args: the job has no name");
+    const gf_part part = known.part != NULL ? *known.part : (gf_part){.name = NULL};
+    const struct job_address address = client_job_address(client, known.name, &part);
     /* Checks the other servers for the job twice. The check before the creation keeps a worker with
      * a wrong server list from creating a duplicate. The check after it detects a concurrent
      * creation. */
-    gf_code code = known_jobs_ask_others(client, address, part.number, error);
+    code = known_jobs_ask_others(client, address, part.number, error);
     if (code == GF_OK)
-        code = job_create_start(client, spec, timeout_ms, &op, error);
+        code = job_create_start(client, &known, &op, error);
     if (code == GF_OK)
         code = gf_op_wait(op, error);
     if (code == GF_OK)
         code = job_take_status(&call_response(op)->create_job->job, &made, error);
     if (code == GF_OK)
         code = known_jobs_ask_others(client, address, part.number, error);
-    if (code == GF_OK)
+    if (code == GF_OK) {
         job_learn(client, address, made);
-    if (code == GF_OK && created != NULL)
-        *created = call_response(op)->create_job->created;
+        made->created = call_response(op)->create_job->created;
+    }
     gf_op_free(op);
     if (code == GF_OK && job != NULL)
         *job = made;
@@ -276,18 +282,23 @@ static gf_code job_names_join(gf_job_names **names, const Gradfold__V1__ListJobs
     if (more->n_jobs > NAMES_MAX)
         return report(error, GF_CLIENT_PROTOCOL, "the server listed %zu jobs; at most %d",
                       more->n_jobs, NAMES_MAX);
-    const size_t before = *names != NULL ? (*names)->n : 0;
-    gf_job_names *all = realloc(*names, sizeof *all + (before + more->n_jobs) * sizeof *all->list);
+    const size_t before = *names != NULL ? (*names)->n_names : 0;
+    struct name_list *all =
+        realloc(*names, sizeof *all + (before + more->n_jobs) * sizeof *all->list);
     if (all == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu names", before + more->n_jobs);
-    *names = all;
-    all->n = before;
+    all->names = (gf_job_names){.names = (const char *const *)all->list, .n_names = before};
+    *names = &all->names;
     for (size_t i = 0; i < more->n_jobs; i++) {
         size_t known = 0;
         while (known < before && strcmp(all->list[known], more->jobs[i]) != 0)
             known++;
-        if (known == before && (all->list[all->n++] = strdup(more->jobs[i])) == NULL)
+        if (known < before)
+            continue;
+        char *name = strdup(more->jobs[i]);
+        if (name == NULL)
             return report(error, GF_CLIENT_NO_MEMORY, "no memory for a name");
+        all->list[all->names.n_names++] = name;
     }
     return GF_OK;
 }
@@ -328,21 +339,12 @@ gf_code gf_job_list_parts(gf_client *client, const char *job, const gf_part *par
     return job_list_of(client, client_link(client, job, part), 1, job, timeout_ms, names, error);
 }
 
-size_t gf_job_names_count(const gf_job_names *names)
-{
-    return names->n;
-}
-
-const char *gf_job_names_get(const gf_job_names *names, size_t index)
-{
-    return index < names->n ? names->list[index] : NULL;
-}
-
 void gf_job_names_free(gf_job_names *names)
 {
-    if (names == NULL)
+    struct name_list *all = (struct name_list *)names;
+    if (all == NULL)
         return;
-    for (size_t i = 0; i < names->n; i++)
-        free(names->list[i]);
-    free(names);
+    for (size_t i = 0; i < all->names.n_names; i++)
+        free(all->list[i]);
+    free(all);
 }

@@ -42,8 +42,7 @@ void op_withdraw(struct gf_op *op);
  * is. */
 gf_code transfer_start(gf_client *client, const gf_push_args *push, const gf_pull_args *pull,
                        gf_op **op, gf_error *error);
-gf_code job_create_start(gf_client *client, const gf_spec *spec, uint32_t timeout_ms, gf_op **op,
-                         gf_error *error);
+gf_code job_create_start(gf_client *client, const gf_job_args *args, gf_op **op, gf_error *error);
 gf_code job_delete_start(gf_client *client, const char *name, const gf_part *part,
                          uint32_t timeout_ms, gf_op **op, gf_error *error);
 

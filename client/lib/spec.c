@@ -1,9 +1,7 @@
-/* A spec is stored as the message that creates its job. */
+/* Translates gf_job_args into the message that creates the job. */
 #include "lib/spec.h"
 
-#include <inttypes.h>
 #include <stdlib.h>
-#include <string.h>
 
 #include "link/report.h"
 
@@ -21,177 +19,81 @@ _Static_assert((int)GF_DURABLE == (int)GRADFOLD__V1__DURABILITY__DURABILITY_SERV
                    (int)GF_IN_MEMORY == (int)GRADFOLD__V1__DURABILITY__DURABILITY_MEMORY,
                "durabilities");
 
-gf_spec *gf_spec_new(const char *name, uint32_t world_size)
+/* Sets a field unless the value is 0, which stands for the server's default. */
+#define SET_IF_GIVEN(message, name, value) \
+    ((message)->has_##name = (value) != 0, (message)->name = (value))
+
+static gf_code spec_check_node(const gf_node *node, size_t id, gf_error *error)
 {
-    gf_spec *spec = calloc(1, sizeof *spec);
-    if (spec == NULL)
-        return NULL;
-    gradfold__v1__job_spec__init(&spec->message);
-    spec->message.name = strdup(name != NULL ? name : "");
-    SET(&spec->message, world_size, world_size);
-    if (spec->message.name != NULL)
-        return spec;
-    free(spec);
-    return NULL;
+    if (node->shape == NULL && node->ndim > 0)
+        return report(error, GF_INVALID_ARGUMENT, "gf_job_args: node %zu has no shape", id);
+    /* A program for a newer library must not get a job that ignores one of its rules. */
+    for (size_t i = 0; i < sizeof node->reserved / sizeof *node->reserved; i++)
+        if (node->reserved[i] != 0)
+            return report(error, GF_INVALID_ARGUMENT,
+                          "gf_job_args: node %zu sets a field that libgradfold %s does not support",
+                          id, gf_version());
+    return GF_OK;
 }
 
-static void spec_free_node(Gradfold__V1__Node *node)
+static void spec_write_node(Gradfold__V1__Node *message, const gf_node *node)
 {
-    free(node->name);
-    free(node->shape);
-    free(node);
+    gradfold__v1__node__init(message);
+    message->name = (char *)(uintptr_t)node->name;
+    message->shape = (uint64_t *)(uintptr_t)node->shape;
+    message->n_shape = node->ndim;
+    SET(message, dtype, (Gradfold__V1__DType)node->dtype);
+    SET(message, requires_grad, !node->frozen);
+    SET_IF_GIVEN(message, expected, node->expected);
+    SET_IF_GIVEN(message, auxiliary, node->auxiliary);
 }
 
-void gf_spec_free(gf_spec *spec)
+static void spec_write_rules(Gradfold__V1__JobSpec *message, const gf_job_args *args)
 {
-    if (spec == NULL)
-        return;
-    for (size_t i = 0; i < spec->message.n_nodes; i++)
-        spec_free_node(spec->message.nodes[i]);
+    message->name = (char *)(uintptr_t)args->name;
+    if (args->part != NULL) {
+        message->part = (char *)(uintptr_t)(args->part->name != NULL ? args->part->name : "");
+        SET(message, number, args->part->number);
+    }
+    SET(message, world_size, args->world_size);
+    SET_IF_GIVEN(message, quorum, args->quorum);
+    SET_IF_GIVEN(message, grace_ms, args->grace_ms);
+    SET_IF_GIVEN(message, reduction, (Gradfold__V1__Reduction)args->reduction);
+    SET_IF_GIVEN(message, accumulation, (Gradfold__V1__Accumulation)args->accumulation);
+    SET_IF_GIVEN(message, non_finite, (Gradfold__V1__NonFinite)args->non_finite);
+    SET_IF_GIVEN(message, durability, (Gradfold__V1__Durability)args->durability);
+    SET_IF_GIVEN(message, retain_rounds, args->retain_rounds);
+    SET_IF_GIVEN(message, round_bytes, args->round_bytes);
+    SET_IF_GIVEN(message, error_feedback, args->error_feedback);
+    SET_IF_GIVEN(message, internal, args->internal);
+}
+
+gf_code spec_message_init(struct spec_message *spec, const gf_job_args *args, gf_error *error)
+{
+    *spec = (struct spec_message){.message = GRADFOLD__V1__JOB_SPEC__INIT};
+    spec_write_rules(&spec->message, args);
+    if (args->n_nodes == 0)
+        return GF_OK;
+    if (args->nodes == NULL)
+        return report(error, GF_INVALID_ARGUMENT, "gf_job_args: n_nodes is %zu, but nodes is NULL",
+                      args->n_nodes);
+    spec->nodes = calloc(args->n_nodes, sizeof *spec->nodes);
+    spec->message.nodes = calloc(args->n_nodes, sizeof(Gradfold__V1__Node *));
+    if (spec->nodes == NULL || spec->message.nodes == NULL)
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu nodes", args->n_nodes);
+    for (size_t id = 0; id < args->n_nodes; id++) {
+        const gf_code code = spec_check_node(&args->nodes[id], id, error);
+        if (code != GF_OK)
+            return code;
+        spec_write_node(&spec->nodes[id], &args->nodes[id]);
+        spec->message.nodes[id] = &spec->nodes[id];
+    }
+    spec->message.n_nodes = args->n_nodes;
+    return GF_OK;
+}
+
+void spec_message_free(struct spec_message *spec)
+{
     free(spec->message.nodes);
-    free(spec->message.name);
-    free(spec->message.part);
-    free(spec);
-}
-
-static void spec_set_error(gf_spec *spec, gf_code code, const char *what, uint64_t node)
-{
-    if (spec->first_error.code == GF_OK)
-        report(&spec->first_error, code, "spec: node %" PRIu64 ": %s", node, what);
-}
-
-static Gradfold__V1__Node *spec_new_node(const char *name, gf_dtype dtype, const uint64_t *shape,
-                                         size_t ndim)
-{
-    Gradfold__V1__Node *node = malloc(sizeof *node);
-    if (node == NULL)
-        return NULL;
-    gradfold__v1__node__init(node);
-    node->name = name != NULL ? strdup(name) : NULL;
-    node->shape = calloc(ndim + 1, sizeof *shape);
-    node->n_shape = ndim;
-    SET(node, dtype, (Gradfold__V1__DType)dtype);
-    SET(node, requires_grad, true);
-    if (node->shape == NULL || (name != NULL && node->name == NULL)) {
-        spec_free_node(node);
-        return NULL;
-    }
-    if (ndim > 0)
-        memcpy(node->shape, shape, ndim * sizeof *shape);
-    return node;
-}
-
-static bool spec_reserve(gf_spec *spec)
-{
-    if (spec->message.n_nodes < spec->capacity)
-        return true;
-    size_t capacity = spec->capacity == 0 ? 16 : 2 * spec->capacity;
-    Gradfold__V1__Node **nodes = realloc(spec->message.nodes, capacity * sizeof *nodes);
-    if (nodes == NULL)
-        return false;
-    spec->message.nodes = nodes;
-    spec->capacity = capacity;
-    return true;
-}
-
-uint64_t gf_spec_add_node(gf_spec *spec, const char *name, gf_dtype dtype, const uint64_t *shape,
-                          size_t ndim)
-{
-    uint64_t id = spec->message.n_nodes;
-    if (shape == NULL && ndim > 0) {
-        spec_set_error(spec, GF_INVALID_ARGUMENT, "no shape", id);
-        ndim = 0;
-    }
-    Gradfold__V1__Node *node = spec_reserve(spec) ? spec_new_node(name, dtype, shape, ndim) : NULL;
-    if (node != NULL)
-        spec->message.nodes[spec->message.n_nodes++] = node;
-    else
-        spec_set_error(spec, GF_CLIENT_NO_MEMORY, "no memory", id);
-    return id;
-}
-
-/* Returns NULL if there is no such node. gf_job_create() reports the error. */
-static Gradfold__V1__Node *spec_find(gf_spec *spec, uint64_t node)
-{
-    if (node < spec->message.n_nodes)
-        return spec->message.nodes[node];
-    spec_set_error(spec, GF_INVALID_ARGUMENT, "no such node", node);
-    return NULL;
-}
-
-void gf_spec_freeze_node(gf_spec *spec, uint64_t node)
-{
-    Gradfold__V1__Node *found = spec_find(spec, node);
-    if (found != NULL)
-        found->requires_grad = false;
-}
-
-void gf_spec_expect(gf_spec *spec, uint64_t node, uint32_t k)
-{
-    Gradfold__V1__Node *found = spec_find(spec, node);
-    if (found != NULL)
-        SET(found, expected, k);
-}
-
-void gf_spec_mark_auxiliary(gf_spec *spec, uint64_t node)
-{
-    Gradfold__V1__Node *found = spec_find(spec, node);
-    if (found != NULL)
-        found->has_auxiliary = found->auxiliary = true;
-}
-
-void gf_spec_set_part(gf_spec *spec, const gf_part *part, bool internal)
-{
-    free(spec->message.part);
-    spec->message.part = strdup(part->name != NULL ? part->name : "");
-    if (spec->message.part == NULL)
-        report(&spec->first_error, GF_CLIENT_NO_MEMORY, "no memory for a spec");
-    SET(&spec->message, number, part->number);
-    SET(&spec->message, internal, internal);
-}
-
-void gf_spec_set_quorum(gf_spec *spec, uint32_t quorum, uint64_t grace_ms)
-{
-    SET(&spec->message, quorum, quorum);
-    SET(&spec->message, grace_ms, grace_ms);
-}
-
-void gf_spec_set_reduction(gf_spec *spec, gf_reduction reduction)
-{
-    spec->message.has_reduction = reduction != 0;
-    spec->message.reduction = (Gradfold__V1__Reduction)reduction;
-}
-
-void gf_spec_set_accumulation(gf_spec *spec, gf_accumulation accumulation)
-{
-    spec->message.has_accumulation = accumulation != 0;
-    spec->message.accumulation = (Gradfold__V1__Accumulation)accumulation;
-}
-
-void gf_spec_set_non_finite(gf_spec *spec, gf_non_finite non_finite)
-{
-    spec->message.has_non_finite = non_finite != 0;
-    spec->message.non_finite = (Gradfold__V1__NonFinite)non_finite;
-}
-
-void gf_spec_set_durability(gf_spec *spec, gf_durability durability)
-{
-    spec->message.has_durability = durability != 0;
-    spec->message.durability = (Gradfold__V1__Durability)durability;
-}
-
-void gf_spec_set_retain_rounds(gf_spec *spec, uint32_t rounds)
-{
-    SET(&spec->message, retain_rounds, rounds);
-}
-
-void gf_spec_set_round_bytes(gf_spec *spec, uint64_t bytes)
-{
-    spec->message.has_round_bytes = bytes != 0;
-    spec->message.round_bytes = bytes;
-}
-
-void gf_spec_set_error_feedback(gf_spec *spec, bool error_feedback)
-{
-    SET(&spec->message, error_feedback, error_feedback);
+    free(spec->nodes);
 }

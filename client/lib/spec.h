@@ -4,11 +4,14 @@
 #include "gradfold/job.h"
 #include "proto/header.h"
 
-struct gf_spec {
-    Gradfold__V1__JobSpec message; /* owns all that it points to */
-    size_t capacity;               /* nodes that message.nodes has room for */
-    gf_error first_error;          /* the first error, which gf_job_create() returns */
+struct spec_message {
+    Gradfold__V1__JobSpec message; /* borrows the names and shapes of its gf_job_args */
+    Gradfold__V1__Node *nodes;     /* the array that message.nodes points into */
 };
+
+/* Call spec_message_free() also after an error. */
+gf_code spec_message_init(struct spec_message *spec, const gf_job_args *args, gf_error *error);
+void spec_message_free(struct spec_message *spec);
 
 /* Newer servers can send constants of an enum that this version does not know. Returns
  * GF_CLIENT_PROTOCOL for these. what: for the message. */

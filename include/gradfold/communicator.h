@@ -205,7 +205,7 @@ typedef struct gf_key_args {
     const gf_part *part; /* copied; NULL: the job's only part */
     const char *key;     /* copied; up to 1,024 bytes of UTF-8 */
     uint32_t timeout_ms;
-    uint64_t job_id; /* gf_job_id() of the part; 0: whichever job has the name */
+    uint64_t job_id; /* gf_job.id of the part; 0: whichever job has the name */
 } gf_key_args;
 
 /* Sets a key. value: copied; NULL: deletes the key. if_absent: an existing value stays. Otherwise

@@ -227,7 +227,7 @@ typedef struct gf_push_args {
      * by the sum of the weights. 0 means 1, so a worker without samples must push no tensors. */
     uint32_t weight;
     const gf_part *part; /* copied; NULL: the job's only part */
-    uint64_t job_id;     /* gf_job_id() of the part; 0: the job that the handle remembers */
+    uint64_t job_id;     /* gf_job.id of the part; 0: the job that the handle remembers */
 } gf_push_args;
 
 typedef struct gf_push_result {
@@ -279,7 +279,7 @@ typedef struct gf_pull_args {
     uint32_t timeout_ms;
     bool view;           /* sets each gradient's `data`, which can be read until gf_view_free() */
     const gf_part *part; /* copied; NULL: the job's only part */
-    uint64_t job_id;     /* gf_job_id() of the part; 0: the job that the handle remembers */
+    uint64_t job_id;     /* gf_job.id of the part; 0: the job that the handle remembers */
 } gf_pull_args;
 
 typedef struct gf_pull_result {

@@ -1,6 +1,7 @@
 /* Measures rounds through libgradfold and a running gradfoldd. With path=shm, a worker keeps its
  * gradient in a gf_buffer and reads the sums in a gf_view. */
 #include <limits.h>
+#include <stdlib.h>
 
 #include <gradfold/gradfold.h>
 
@@ -34,20 +35,22 @@ static void library_join(void *state, struct round_worker *worker)
     gf_error error;
     need(gf_connect(own->address, &options, &own->client, &error), "cannot connect", &error);
 
-    gf_spec *spec = gf_spec_new(JOB, (uint32_t)plan->workers);
-    if (spec == NULL)
-        bench_fail("cannot create the job", "out of memory");
+    gf_node *nodes = bench_array(plan->nodes, sizeof *nodes);
     own->shape[0] = plan->elements;
     own->tensors = bench_array(plan->nodes, sizeof *own->tensors);
     own->gradients = bench_array(plan->nodes, sizeof *own->gradients);
     for (size_t i = 0; i < plan->nodes; i++) {
-        gf_spec_add_node(spec, NULL, GF_F32, own->shape, 1);
+        nodes[i] = (gf_node){.dtype = GF_F32, .shape = own->shape, .ndim = 1};
         own->tensors[i] = (gf_tensor){.node = i, .dtype = GF_F32, .shape = own->shape, .ndim = 1};
         own->gradients[i] = (gf_gradient){.node = i, .bytes = plan->elements * sizeof(float)};
     }
-    need(gf_job_create(own->client, spec, GF_DEFAULT_TIMEOUT, NULL, NULL, &error),
-         "cannot create the job", &error);
-    gf_spec_free(spec);
+    const gf_job_args spec = {.size = sizeof spec,
+                              .name = JOB,
+                              .world_size = (uint32_t)plan->workers,
+                              .nodes = nodes,
+                              .n_nodes = plan->nodes};
+    need(gf_job_create(own->client, &spec, NULL, &error), "cannot create the job", &error);
+    free(nodes);
 
     if (plan->path == ROUND_SHM) {
         gf_buffer *buffer;

@@ -34,33 +34,27 @@ static const float pushed[6] = {1, 2, 3, 4, 5, 6};
 
 static uint64_t read_job(const gf_job *job)
 {
-    uint64_t sum = strlen(gf_job_name(job)) + gf_job_world_size(job) + gf_job_quorum(job) +
-                   gf_job_grace_ms(job) + gf_job_reduction(job) + gf_job_accumulation(job) +
-                   gf_job_non_finite(job) + gf_job_retain_rounds(job) + gf_job_open_round(job);
-    gf_node node;
-    gf_round round;
-    for (size_t i = 0; i < gf_job_node_count(job); i++) {
-        must(gf_job_node(job, i, &node));
-        sum += strlen(node.name) + node.expected;
-        for (size_t k = 0; k < node.ndim; k++)
-            sum += node.shape[k];
+    uint64_t sum = strlen(job->name) + job->world_size + job->quorum + job->grace_ms +
+                   job->reduction + job->accumulation + job->non_finite + job->retain_rounds +
+                   job->open_round;
+    for (size_t i = 0; i < job->n_nodes; i++) {
+        const gf_node *node = &job->nodes[i];
+        sum += strlen(node->name) + node->expected;
+        for (size_t k = 0; k < node->ndim; k++)
+            sum += node->shape[k];
     }
-    for (size_t i = 0; i < gf_job_round_count(job); i++) {
-        must(gf_job_round(job, i, &round));
-        for (size_t k = 0; k < round.n_final_workers; k++)
-            sum += round.final_workers[k];
-    }
-    must(!gf_job_node(job, gf_job_node_count(job), &node));
-    must(!gf_job_round(job, gf_job_round_count(job), &round));
+    for (size_t i = 0; i < job->n_rounds; i++)
+        for (size_t k = 0; k < job->rounds[i].n_final_workers; k++)
+            sum += job->rounds[i].final_workers[k];
+    must(job->open_round == job->rounds[job->n_rounds - 1].round);
     return sum;
 }
 
 static void read_names(const gf_job_names *names)
 {
-    size_t n = gf_job_names_count(names);
+    size_t n = names->n_names;
     for (size_t i = 0; i < n; i++)
-        must(strlen(gf_job_names_get(names, i)) < UINT32_MAX);
-    must(gf_job_names_get(names, n) == NULL);
+        must(strlen(names->names[i]) < UINT32_MAX);
 }
 
 /* -- Memory with guard bytes around it -- */
@@ -135,14 +129,17 @@ static gf_pull_args pull_args(struct buffers *b)
 static gf_code call_create(gf_client *client, gf_error *error)
 {
     gf_job *job = NULL;
-    bool created;
-    gf_spec *spec = gf_spec_new("digits", 2);
-    gf_spec_add_node(spec, "weights", GF_F32, &sizes[0], 1);
-    gf_code code = gf_job_create(client, spec, CALL_MS, &created, &job, error);
+    const gf_node node = {.name = "weights", .dtype = GF_F32, .shape = &sizes[0], .ndim = 1};
+    const gf_job_args spec = {.size = sizeof spec,
+                              .name = "digits",
+                              .world_size = 2,
+                              .nodes = &node,
+                              .n_nodes = 1,
+                              .timeout_ms = CALL_MS};
+    gf_code code = gf_job_create(client, &spec, &job, error);
     if (code == GF_OK)
         read_job(job);
     gf_job_free(job);
-    gf_spec_free(spec);
     return code;
 }
 

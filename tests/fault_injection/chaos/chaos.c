@@ -123,12 +123,20 @@ static bool create_job(struct chaos *c)
     const uint64_t shape[] = {BOARD_ELEMENTS};
     if (gf_connect(c->server.address, NULL, &c->client, &error) != GF_OK)
         return false;
-    gf_spec *spec = gf_spec_new(c->board->job, BOARD_WORKERS);
+    gf_node *nodes = calloc(c->board->nodes, sizeof *nodes);
+    if (nodes == NULL)
+        return false;
     for (unsigned i = 0; i < c->board->nodes; i++)
-        gf_spec_add_node(spec, NULL, GF_F32, shape, 1);
-    gf_spec_set_retain_rounds(spec, RETAIN);
-    gf_code code = gf_job_create(c->client, spec, CALL_MS, NULL, NULL, &error);
-    gf_spec_free(spec);
+        nodes[i] = (gf_node){.dtype = GF_F32, .shape = shape, .ndim = 1};
+    const gf_job_args spec = {.size = sizeof spec,
+                              .name = c->board->job,
+                              .world_size = BOARD_WORKERS,
+                              .nodes = nodes,
+                              .n_nodes = c->board->nodes,
+                              .retain_rounds = RETAIN,
+                              .timeout_ms = CALL_MS};
+    gf_code code = gf_job_create(c->client, &spec, NULL, &error);
+    free(nodes);
     if (code != GF_OK)
         fprintf(stderr, "cannot create the job: %s\n", error.message);
     return code == GF_OK;

@@ -50,9 +50,15 @@ static bool work_begin(struct work *w, struct load *load, const char *job, unsig
     snprintf(w->job, sizeof w->job, "%s", job);
     w->values = malloc(elements * sizeof *w->values);
     w->sums = malloc(nodes * elements * sizeof *w->sums);
-    gf_spec *spec = gf_spec_new(job, 2);
+    gf_node job_nodes[NODES_MAX];
+    const gf_job_args spec = {.size = sizeof spec,
+                              .name = job,
+                              .world_size = 2,
+                              .nodes = job_nodes,
+                              .n_nodes = nodes,
+                              .timeout_ms = CALL_MS};
     for (unsigned i = 0; i < nodes; i++) {
-        gf_spec_add_node(spec, NULL, GF_F32, w->shape, 1);
+        job_nodes[i] = (gf_node){.dtype = GF_F32, .shape = w->shape, .ndim = 1};
         w->tensors[i] = (gf_tensor){
             .node = i, .dtype = GF_F32, .shape = w->shape, .ndim = 1, .data = w->values};
         w->gradients[i] = (gf_gradient){.node = i,
@@ -64,8 +70,7 @@ static bool work_begin(struct work *w, struct load *load, const char *job, unsig
     if (code == GF_OK)
         code = gf_connect(load->server->address, NULL, &w->client[1], &error);
     if (code == GF_OK)
-        code = gf_job_create(w->client[0], spec, CALL_MS, NULL, NULL, &error);
-    gf_spec_free(spec);
+        code = gf_job_create(w->client[0], &spec, NULL, &error);
     if (code != GF_OK)
         wrong(load, "begin", &error);
     return code == GF_OK;

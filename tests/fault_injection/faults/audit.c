@@ -106,7 +106,7 @@ static void audit_ledger(struct rig *rig)
     }
     if (!must_be(rig, "describe the job", code))
         return;
-    uint64_t open = gf_job_open_round(job);
+    uint64_t open = job->open_round;
     gf_job_free(job);
     for (uint64_t round = 0; round < RIG_PUSHES; round++) {
         bool used = false;
@@ -142,12 +142,14 @@ static void follow_up(struct rig *rig)
         {1e8f, 1e-8f, 3.25f, -0.1f}, {1.5f, 1e20f, 0.1f, 0.3f}, {-1e8f, -1e20f, -3.25f, 0.1f}};
     static const float sums[4] = {1.5f, 1e-8f, 0.1f, 0.3f};
     float sum[4] = {0};
-    gf_spec *spec = gf_spec_new("follow-up", 3);
-    gf_spec_add_node(spec, NULL, GF_F32, (uint64_t[]){4}, 1);
-    bool ok =
-        must_be(rig, "create",
-                gf_job_create(rig->client[0], spec, RIG_PATIENCE_MS, NULL, NULL, &rig->error));
-    gf_spec_free(spec);
+    const gf_node node = {.dtype = GF_F32, .shape = (uint64_t[]){4}, .ndim = 1};
+    const gf_job_args spec = {.size = sizeof spec,
+                              .name = "follow-up",
+                              .world_size = 3,
+                              .nodes = &node,
+                              .n_nodes = 1,
+                              .timeout_ms = RIG_PATIENCE_MS};
+    bool ok = must_be(rig, "create", gf_job_create(rig->client[0], &spec, NULL, &rig->error));
     for (uint32_t worker = 0; worker < 3 && ok; worker++)
         ok = follow_up_push(rig, worker, values[worker]);
     gf_gradient buffer = {.node = 0, .dtype = GF_F32, .data = sum, .bytes = sizeof sum};
@@ -169,10 +171,9 @@ static void delete_all(struct rig *rig)
     gf_job_names *names;
     if (!must_be(rig, "list", gf_job_list(rig->client[0], RIG_PATIENCE_MS, &names, &rig->error)))
         return;
-    for (size_t i = 0; i < gf_job_names_count(names); i++)
+    for (size_t i = 0; i < names->n_names; i++)
         must_be(rig, "delete",
-                gf_job_delete(rig->client[0], gf_job_names_get(names, i), NULL, RIG_PATIENCE_MS,
-                              &rig->error));
+                gf_job_delete(rig->client[0], names->names[i], NULL, RIG_PATIENCE_MS, &rig->error));
     gf_job_names_free(names);
 }
 

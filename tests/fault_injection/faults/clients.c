@@ -46,31 +46,33 @@ gf_code rig_connect(struct rig *rig, int i, const char *host)
     return code;
 }
 
-static gf_spec *make_spec(const struct model *model)
+static gf_code create_job_of_model(struct rig *rig, gf_client *client)
 {
-    char name[32];
-    gf_spec *spec = gf_spec_new(model->name, model->world);
-    if (spec == NULL)
-        return NULL;
+    static char names[RIG_NODES][32];
+    static gf_node nodes[RIG_NODES];
+    const struct model *model = &rig->model;
     for (size_t i = 0; i < model->n_nodes; i++) {
-        snprintf(name, sizeof name, "node.%zu", i);
-        uint64_t id =
-            gf_spec_add_node(spec, model->named ? name : NULL, model->dtype, &model->elements, 1);
-        if (model->expected > 0)
-            gf_spec_expect(spec, id, model->expected);
+        snprintf(names[i], sizeof names[i], "node.%zu", i);
+        nodes[i] = (gf_node){.name = model->named ? names[i] : NULL,
+                             .dtype = model->dtype,
+                             .shape = &model->elements,
+                             .ndim = 1,
+                             .expected = model->expected,
+                             .frozen = i == 0 && model->first_frozen};
     }
-    if (model->first_frozen)
-        gf_spec_freeze_node(spec, 0);
-    gf_spec_set_quorum(spec, model->quorum, model->grace_ms);
-    if (model->mean)
-        gf_spec_set_reduction(spec, GF_MEAN);
-    if (model->in_order)
-        gf_spec_set_accumulation(spec, GF_IN_ORDER);
-    if (model->in_memory)
-        gf_spec_set_durability(spec, GF_IN_MEMORY);
-    if (model->retain > 0)
-        gf_spec_set_retain_rounds(spec, model->retain);
-    return spec;
+    const gf_job_args spec = {.size = sizeof spec,
+                              .name = model->name,
+                              .world_size = model->world,
+                              .nodes = nodes,
+                              .n_nodes = model->n_nodes,
+                              .quorum = model->quorum,
+                              .grace_ms = model->grace_ms,
+                              .reduction = model->mean ? GF_MEAN : GF_SUM,
+                              .accumulation = model->in_order ? GF_IN_ORDER : GF_EXACT,
+                              .durability = model->in_memory ? GF_IN_MEMORY : GF_DURABLE,
+                              .retain_rounds = model->retain,
+                              .timeout_ms = rig->timeout_ms};
+    return gf_job_create(client, &spec, NULL, &rig->error);
 }
 
 gf_code rig_create(struct rig *rig, int i, const struct model *model)
@@ -82,12 +84,7 @@ gf_code rig_create(struct rig *rig, int i, const struct model *model)
          model->elements <= LARGE_ELEMENTS);
     if (rig->client[i] == NULL)
         return GF_CLIENT_CANCELLED;
-    gf_spec *spec = make_spec(&rig->model);
-    gf_code code = GF_CLIENT_NO_MEMORY;
-    snprintf(rig->error.message, sizeof rig->error.message, "no spec");
-    if (spec != NULL)
-        code = gf_job_create(rig->client[i], spec, rig->timeout_ms, NULL, NULL, &rig->error);
-    gf_spec_free(spec);
+    const gf_code code = create_job_of_model(rig, rig->client[i]);
     rig_check(rig, "create", code, GF_OK);
     return code;
 }

@@ -81,14 +81,12 @@ static void create_many_nodes(struct rig *rig)
 
 static void create_again(struct rig *rig)
 {
-    gf_spec *spec = gf_spec_new("job", 2);
     rig_create(rig, 0, &small);
-    gf_code code = GF_OK;
-    if (spec != NULL)
-        code = gf_job_create(rig->client[0], spec, rig->timeout_ms, NULL, NULL, &rig->error);
+    const gf_job_args spec = {
+        .size = sizeof spec, .name = "job", .world_size = 2, .timeout_ms = rig->timeout_ms};
+    const gf_code code = gf_job_create(rig->client[0], &spec, NULL, &rig->error);
     if (code != GF_OK || rig->strict) /* the first request was refused if this one is OK */
         rig_check(rig, "create another", code, GF_ALREADY_EXISTS);
-    gf_spec_free(spec);
 }
 
 static void describe(struct rig *rig)
@@ -98,7 +96,7 @@ static void describe(struct rig *rig)
     rig_check(rig, "describe", code, GF_OK);
     if (code != GF_OK)
         return;
-    if (gf_job_node_count(job) != rig->model.n_nodes || gf_job_open_round(job) != 0)
+    if (job->n_nodes != rig->model.n_nodes || job->open_round != 0)
         rig_fail(rig, "the description is wrong");
     gf_job_free(job);
 }
@@ -128,8 +126,8 @@ static void list(struct rig *rig)
     rig_check(rig, "list", code, GF_OK);
     if (code != GF_OK)
         return;
-    if (gf_job_names_count(names) != 20)
-        rig_fail(rig, "%zu names instead of 20", gf_job_names_count(names));
+    if (names->n_names != 20)
+        rig_fail(rig, "%zu names instead of 20", names->n_names);
     gf_job_names_free(names);
 }
 

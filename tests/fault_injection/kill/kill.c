@@ -293,12 +293,16 @@ static bool create_job(struct killing *k, gf_client **client)
         fprintf(stderr, "%s\n", error.message);
         return false;
     }
-    gf_spec *spec = gf_spec_new("kill", KILL_WORKERS);
+    gf_node nodes[KILL_NODES];
     for (unsigned node = 0; node < KILL_NODES; node++)
-        gf_spec_add_node(spec, NULL, GF_F32, &elements[node], 1);
-    gf_code code = gf_job_create(*client, spec, CALL_MS, NULL, NULL, &error);
-    gf_spec_free(spec);
-    return code == GF_OK;
+        nodes[node] = (gf_node){.dtype = GF_F32, .shape = &elements[node], .ndim = 1};
+    const gf_job_args spec = {.size = sizeof spec,
+                              .name = "kill",
+                              .world_size = KILL_WORKERS,
+                              .nodes = nodes,
+                              .n_nodes = KILL_NODES,
+                              .timeout_ms = CALL_MS};
+    return gf_job_create(*client, &spec, NULL, &error) == GF_OK;
 }
 
 /* Returns the memory that the state still takes. remove: also deletes it. */

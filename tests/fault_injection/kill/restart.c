@@ -44,10 +44,14 @@ static gf_client *client_of(const struct gradfoldd *d)
 static void create_job(gf_client *client)
 {
     gf_error error;
-    gf_spec *spec = gf_spec_new("restart", 1);
-    gf_spec_add_node(spec, NULL, GF_F32, &shape, 1);
-    need(gf_job_create(client, spec, CALL_MS, NULL, NULL, &error), "create", &error);
-    gf_spec_free(spec);
+    const gf_node node = {.dtype = GF_F32, .shape = &shape, .ndim = 1};
+    const gf_job_args spec = {.size = sizeof spec,
+                              .name = "restart",
+                              .world_size = 1,
+                              .nodes = &node,
+                              .n_nodes = 1,
+                              .timeout_ms = CALL_MS};
+    need(gf_job_create(client, &spec, NULL, &error), "create", &error);
 }
 
 static gf_op *submit(gf_client *client, uint64_t sequence)

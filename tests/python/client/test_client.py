@@ -526,6 +526,11 @@ def test_a_server_cannot_direct_requests_to_another_job(client, name, monkeypatc
         assert client.describe(name).name == name
 
 
+def test_a_job_that_retains_no_rounds_is_refused(client, name):
+    with pytest.raises(gradfold.errors.InvalidArgument, match="retain_rounds is 0"):
+        client.create_job(name, [], 1, retain_rounds=0)
+
+
 def test_a_wrong_shape_or_dtype_names_the_node(client, name):
     job = client.create_job(name, {"bias": np.zeros(2, np.float32)}, 1)
     with pytest.raises(gradfold.ShapeMismatch, match=r"shape \[3\], expected \[2\] for 'bias'"):

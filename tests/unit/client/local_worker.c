@@ -55,12 +55,15 @@ static uint64_t join_job(struct worker *w)
 {
     gf_error error;
     gf_job *job;
-    gf_spec *spec = gf_spec_new(w->job, w->world_size);
-    gf_spec_add_node(spec, "w", GF_F32, &w->elements, 1);
-    check(gf_job_create(w->client, spec, GF_DEFAULT_TIMEOUT, NULL, &job, &error), &error, "create");
-    uint64_t round = gf_job_open_round(job);
+    const gf_node node = {.name = "w", .dtype = GF_F32, .shape = &w->elements, .ndim = 1};
+    const gf_job_args spec = {.size = sizeof spec,
+                              .name = w->job,
+                              .world_size = w->world_size,
+                              .nodes = &node,
+                              .n_nodes = 1};
+    check(gf_job_create(w->client, &spec, &job, &error), &error, "create");
+    uint64_t round = job->open_round;
     gf_job_free(job);
-    gf_spec_free(spec);
     return round;
 }
 

@@ -84,26 +84,21 @@ static void a_job_is_described(void **state)
 {
     struct fixture *f = *state;
     gf_job *job;
-    gf_node node;
-    gf_round round;
     assert_ok(f, gf_job_describe(f->client, "digits", NULL, GF_DEFAULT_TIMEOUT, &job, &f->error));
-    assert_string_equal(gf_job_name(job), "digits");
-    assert_int_equal(gf_job_world_size(job), 5);
-    assert_int_equal(gf_job_retain_rounds(job), 2);
-    assert_int_equal(gf_job_reduction(job), GF_SUM);
-    assert_int_equal(gf_job_node_count(job), 1);
-    assert_true(gf_job_node(job, 0, &node));
-    assert_string_equal(node.name, "weight");
-    assert_int_equal(node.dtype, GF_F64);
-    assert_int_equal(node.ndim, 2);
-    assert_int_equal(node.shape[1], 3);
-    assert_true(node.requires_grad);
-    assert_false(gf_job_node(job, 1, &node));
-    assert_int_equal(gf_job_open_round(job), 7);
-    assert_true(gf_job_round(job, 0, &round));
-    assert_int_equal(round.n_final_workers, 2);
-    assert_int_equal(round.final_workers[1], 4);
-    assert_false(gf_job_round(job, 1, &round));
+    assert_string_equal(job->name, "digits");
+    assert_int_equal(job->world_size, 5);
+    assert_int_equal(job->retain_rounds, 2);
+    assert_int_equal(job->reduction, GF_SUM);
+    assert_int_equal(job->n_nodes, 1);
+    assert_string_equal(job->nodes[0].name, "weight");
+    assert_int_equal(job->nodes[0].dtype, GF_F64);
+    assert_int_equal(job->nodes[0].ndim, 2);
+    assert_int_equal(job->nodes[0].shape[1], 3);
+    assert_false(job->nodes[0].frozen);
+    assert_int_equal(job->open_round, 7);
+    assert_int_equal(job->n_rounds, 1);
+    assert_int_equal(job->rounds[0].n_final_workers, 2);
+    assert_int_equal(job->rounds[0].final_workers[1], 4);
     gf_job_free(job);
 }
 
@@ -113,9 +108,8 @@ static void jobs_are_listed_and_rounds_closed(void **state)
     gf_job_names *names;
     gf_round_state round_state = GF_ROUND_OPEN;
     assert_ok(f, gf_job_list(f->client, GF_DEFAULT_TIMEOUT, &names, &f->error));
-    assert_int_equal(gf_job_names_count(names), 2);
-    assert_string_equal(gf_job_names_get(names, 1), "b");
-    assert_null(gf_job_names_get(names, 2));
+    assert_int_equal(names->n_names, 2);
+    assert_string_equal(names->names[1], "b");
     gf_job_names_free(names);
     assert_ok(
         f, gf_round_close(f->client, "job", NULL, 7, GF_DEFAULT_TIMEOUT, &round_state, &f->error));
@@ -138,14 +132,13 @@ static void a_refusal_keeps_its_code_and_words(void **state)
 static void mistakes_in_a_spec_are_reported_by_the_call(void **state)
 {
     struct fixture *f = *state;
-    gf_spec *spec = gf_spec_new("job", 1);
-    assert_int_equal(gf_spec_add_node(spec, "a", GF_F32, NULL, 0), 0);
-    gf_spec_expect(spec, 5, 1);
-    gf_spec_add_node(spec, "b", GF_F32, NULL, 3);
-    gf_code code = gf_job_create(f->client, spec, GF_DEFAULT_TIMEOUT, NULL, NULL, &f->error);
-    assert_int_equal(code, GF_INVALID_ARGUMENT);
-    assert_string_equal(f->error.message, "spec: node 5: no such node");
-    gf_spec_free(spec);
+    gf_node nodes[] = {{.name = "a", .dtype = GF_F32}, {.name = "b", .dtype = GF_F32, .ndim = 3}};
+    gf_job_args spec = {.size = sizeof spec, .world_size = 1, .nodes = nodes, .n_nodes = 2};
+    assert_int_equal(gf_job_create(f->client, &spec, NULL, &f->error), GF_INVALID_ARGUMENT);
+    assert_string_equal(f->error.message, "gf_job_args: the job has no name");
+    spec.name = "job";
+    assert_int_equal(gf_job_create(f->client, &spec, NULL, &f->error), GF_INVALID_ARGUMENT);
+    assert_string_equal(f->error.message, "gf_job_args: node 1 has no shape");
     assert_int_equal(fake_counters(f->server).requests, 0);
 }
 

@@ -19,12 +19,12 @@ static gf_client *connect_client(void)
 static uint64_t create(gf_client *client)
 {
     gf_job *job = NULL;
-    gf_spec *spec = gf_spec_new("model", 2);
-    gf_spec_add_node(spec, "w", GF_F32, NULL, 0);
-    assert_int_equal(gf_job_create(client, spec, GF_DEFAULT_TIMEOUT, NULL, &job, NULL), GF_OK);
-    const uint64_t id = gf_job_id(job);
+    const gf_node node = {.name = "w", .dtype = GF_F32};
+    const gf_job_args spec = {
+        .size = sizeof spec, .name = "model", .world_size = 2, .nodes = &node, .n_nodes = 1};
+    assert_int_equal(gf_job_create(client, &spec, &job, NULL), GF_OK);
+    const uint64_t id = job->id;
     gf_job_free(job);
-    gf_spec_free(spec);
     return id;
 }
 

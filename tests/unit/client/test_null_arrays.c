@@ -138,10 +138,10 @@ static void a_push_and_a_pull_need_their_arrays(void **state)
     assert_refused(gf_pull(client, &pull, NULL, NULL));
     pull.gradients = &(gf_gradient){.bytes = sizeof weight};
     assert_refused(gf_pull(client, &pull, NULL, NULL));
-    gf_spec *spec = gf_spec_new("sum", 1);
-    gf_spec_add_node(spec, "weight", GF_F32, NULL, 1);
-    assert_refused(gf_job_create(client, spec, GF_DEFAULT_TIMEOUT, NULL, NULL, NULL));
-    gf_spec_free(spec);
+    gf_job_args spec = {.size = sizeof spec, .name = "sum", .world_size = 1, .n_nodes = 1};
+    assert_refused(gf_job_create(client, &spec, NULL, NULL));
+    spec.nodes = &(gf_node){.name = "weight", .dtype = GF_F32, .ndim = 1};
+    assert_refused(gf_job_create(client, &spec, NULL, NULL));
     gf_close(client);
 }
 

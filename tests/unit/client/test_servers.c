@@ -187,14 +187,14 @@ static void the_jobs_of_all_servers_are_listed(void **state)
     struct servers_fixture *f = *state;
     gf_job_names *names;
     assert_ok(&f->one, gf_job_list(f->one.client, GF_DEFAULT_TIMEOUT, &names, &f->one.error));
-    assert_int_equal(gf_job_names_count(names), 2); /* each fake server says "a" and "b" */
-    assert_string_equal(gf_job_names_get(names, 1), "b");
+    assert_int_equal(names->n_names, 2); /* each fake server says "a" and "b" */
+    assert_string_equal(names->names[1], "b");
     gf_job_names_free(names);
     fake_pause(f->servers[0]);
     assert_int_equal(gf_job_list(f->one.client, 100, &names, &f->one.error), GF_DEADLINE_EXCEEDED);
     assert_ok(&f->one, gf_job_list_parts(f->one.client, "job", &parts[1], GF_DEFAULT_TIMEOUT,
                                          &names, &f->one.error));
-    assert_int_equal(gf_job_names_count(names), 2);
+    assert_int_equal(names->n_names, 2);
     gf_job_names_free(names);
     fake_restart(f->servers[0]);
 }

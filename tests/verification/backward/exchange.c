@@ -53,19 +53,24 @@ void exchange_close(struct exchange *exchange)
 bool exchange_create_job(struct exchange *exchange, const struct tape *tape, uint32_t world_size)
 {
     gf_error error = {.code = GF_CLIENT_NO_MEMORY};
-    gf_spec *spec = gf_spec_new(exchange->job, world_size);
-    bool good = spec != NULL;
-    for (size_t id = 0; good && id < tape->size; id++) {
+    gf_node *nodes = calloc(tape->size + 1, sizeof *nodes);
+    if (nodes == NULL)
+        return refused("create as", exchange->worker, &error);
+    for (size_t id = 0; id < tape->size; id++) {
         const struct node *node = &tape->nodes[id];
-        gf_spec_add_node(spec, NULL, (gf_dtype)node->dtype, node->shape, node->ndim);
-        if (node->requires_grad)
-            gf_spec_expect(spec, id, node->expected);
-        else
-            gf_spec_freeze_node(spec, id);
+        nodes[id] = (gf_node){.dtype = (gf_dtype)node->dtype,
+                              .shape = node->shape,
+                              .ndim = node->ndim,
+                              .expected = node->requires_grad ? node->expected : 0,
+                              .frozen = !node->requires_grad};
     }
-    good = good &&
-           gf_job_create(exchange->client, spec, GF_DEFAULT_TIMEOUT, NULL, NULL, &error) == GF_OK;
-    gf_spec_free(spec);
+    const gf_job_args spec = {.size = sizeof spec,
+                              .name = exchange->job,
+                              .world_size = world_size,
+                              .nodes = nodes,
+                              .n_nodes = tape->size};
+    const bool good = gf_job_create(exchange->client, &spec, NULL, &error) == GF_OK;
+    free(nodes);
     return good || refused("create as", exchange->worker, &error);
 }
 

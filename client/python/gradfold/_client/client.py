@@ -20,7 +20,7 @@ from gradfold._client import interrupt, leaves, transfer
 from gradfold._client import job as job_module
 from gradfold._client.arrays import JobAndPart, Key, milliseconds, unsigned
 from gradfold._client.async_pushes import AsyncPushes
-from gradfold._client.ffi import ROUND_STATES, CData, Struct, address_of, ffi, lib, to_c, to_str
+from gradfold._client.ffi import ROUND_STATES, CData, Struct, address_of, ffi, lib, to_str
 from gradfold._client.guard import Guard, Owned
 from gradfold._client.job import Job, Node, Part
 from gradfold._client.operation import Operation, Result, Submission
@@ -397,30 +397,32 @@ class Client:
         """
         nodes, tree = job_module.nodes_of(nodes)
         job, part = _place(Part(name) if isinstance(name, str) else name)
-        spec = lib.gf_spec_new(job, unsigned("world_size", world_size, 32))
-        if not spec:
-            raise errors.NoMemory("cannot create a spec: out of memory")
-        try:
-            job_module.set_policies(
-                spec,
-                reduction=reduction,
-                accumulation=accumulation,
-                non_finite=non_finite,
-                durability=durability,
-            )
-            lib.gf_spec_set_quorum(
-                spec, unsigned("quorum", quorum, 32), unsigned("grace", round(grace * 1000), 64)
-            )
-            lib.gf_spec_set_retain_rounds(spec, unsigned("retain_rounds", retain_rounds, 32))
-            lib.gf_spec_set_error_feedback(spec, bool(error_feedback))
-            job_module.add_nodes(spec, nodes)
-            lib.gf_spec_set_part(spec, to_c(part), bool(internal))
-            lib.gf_spec_set_round_bytes(spec, unsigned("round_bytes", round_bytes, 64))
-            created, handle = ffi.new("bool *"), ffi.new("gf_job **")
-            self._call(lib.gf_job_create, spec, timeout=timeout, results=[created, handle])
-        finally:
-            lib.gf_spec_free(spec)
-        known = self._remember(handle[0], JobAndPart(job, part), nodes, tree, created[0])
+        if retain_rounds == 0:  # the library would take 0 for the default
+            raise errors.InvalidArgument("retain_rounds is 0; nobody could pull a round")
+        node_array, _names_and_shapes = job_module.node_array(nodes)
+        args = Struct(
+            "gf_job_args",
+            size=ffi.sizeof("gf_job_args"),
+            name=job,
+            part=part,
+            nodes=node_array,
+            n_nodes=len(nodes),
+            world_size=unsigned("world_size", world_size, 32),
+            quorum=unsigned("quorum", quorum, 32),
+            grace_ms=unsigned("grace", round(grace * 1000), 64),
+            reduction=job_module.policy_code("reduction", reduction),
+            accumulation=job_module.policy_code("accumulation", accumulation),
+            non_finite=job_module.policy_code("non_finite", non_finite),
+            durability=job_module.policy_code("durability", durability),
+            retain_rounds=unsigned("retain_rounds", retain_rounds, 32),
+            round_bytes=unsigned("round_bytes", round_bytes, 64),
+            error_feedback=bool(error_feedback),
+            internal=bool(internal),
+            timeout_ms=milliseconds(timeout),
+        )
+        handle = ffi.new("gf_job **")
+        self._run(lib.gf_job_create, args, handle)
+        known = self._remember(handle[0], JobAndPart(job, part), nodes, tree)
         libraries = {i: node._library for i, node in enumerate(nodes) if node._library}
         self._sum_types[known.part].update(libraries, nodes)
         return known
@@ -448,10 +450,9 @@ class Client:
         place: JobAndPart,
         nodes: tuple[Node, ...] | None = None,
         tree: Structure | None = None,
-        created: bool = False,
     ) -> Job:
         try:
-            job = job_module.job_of(handle, place, nodes, created)
+            job = job_module.job_of(handle, place, nodes)
         finally:
             lib.gf_job_free(handle)
         before = self._jobs.get(job.part)
@@ -529,10 +530,7 @@ class Client:
         self._call(function, *arguments, timeout=timeout, results=[slot])
         handle = slot[0]
         try:
-            return [
-                to_str(lib.gf_job_names_get(handle, i))
-                for i in range(lib.gf_job_names_count(handle))
-            ]
+            return [to_str(handle.names[i]) for i in range(handle.n_names)]
         finally:
             lib.gf_job_names_free(handle)
 

@@ -1,7 +1,6 @@
 """Jobs, their nodes and their rounds."""
 
 import functools
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -151,7 +150,7 @@ class Job:
         return self.nodes[i]
 
 
-_POLICIES = {
+_POLICIES: dict[str, dict[str, int]] = {
     "reduction": {"sum": lib.GF_SUM, "mean": lib.GF_MEAN},
     "accumulation": {"exact": lib.GF_EXACT, "in_order": lib.GF_IN_ORDER},
     "non_finite": {"reject": lib.GF_REJECT, "propagate": lib.GF_PROPAGATE},
@@ -188,56 +187,43 @@ def _node_like(name: str, leaf: Any) -> Node:
     return node
 
 
-def add_nodes(spec: CData, nodes: tuple[Node, ...]) -> None:
-    for node in nodes:
-        i = lib.gf_spec_add_node(
-            spec, node.name.encode(), CODES[node.dtype], node.shape, len(node.shape)
-        )
-        if not node.requires_grad:
-            lib.gf_spec_freeze_node(spec, i)
-        if unsigned(f"node {node.name!r}: expected", node.expected, 32):
-            lib.gf_spec_expect(spec, i, node.expected)
-        if node.auxiliary:
-            lib.gf_spec_mark_auxiliary(spec, i)
+def node_array(nodes: tuple[Node, ...]) -> tuple[CData, list[dict[str, Any]]]:
+    """Returns a gf_node[], and the owner of its names and shapes, which must live as long."""
+    rows = [
+        {
+            "name": ffi.new("char[]", node.name.encode()),
+            "shape": ffi.new("uint64_t[]", node.shape),
+            "ndim": len(node.shape),
+            "dtype": CODES[node.dtype],
+            "expected": unsigned(f"node {node.name!r}: expected", node.expected, 32),
+            "frozen": not node.requires_grad,
+            "auxiliary": bool(node.auxiliary),
+        }
+        for node in nodes
+    ]
+    return ffi.new("gf_node[]", rows), rows
 
 
-def set_policies(spec: CData, **policies: str) -> None:
-    for name, value in policies.items():
-        values = _POLICIES[name]
-        if value not in values:
-            raise ValueError(f"{name} is {value!r}, but must be {' or '.join(map(repr, values))}")
-        getattr(lib, f"gf_spec_set_{name}")(spec, values[value])
+def policy_code(name: str, value: str) -> int:
+    """Returns the library's constant for a policy, such as GF_MEAN for the reduction "mean"."""
+    values = _POLICIES[name]
+    if value not in values:
+        raise ValueError(f"{name} is {value!r}, but must be {' or '.join(map(repr, values))}")
+    return values[value]
 
 
-def _nodes(handle: CData) -> Iterator[Node]:
-    node = ffi.new("gf_node *")
-    for i in range(lib.gf_job_node_count(handle)):
-        lib.gf_job_node(handle, i, node)
-        yield Node(
-            to_str(node.name),
-            tuple(node.shape[0 : node.ndim]),
-            NAMES[node.dtype],
-            node.requires_grad,
-            node.expected,
-        )
+def _node_of(node: CData) -> Node:
+    shape = tuple(node.shape[0 : node.ndim])
+    return Node(to_str(node.name), shape, NAMES[node.dtype], not node.frozen, node.expected)
 
 
-def _rounds(handle: CData) -> Iterator[Round]:
-    info = ffi.new("gf_round *")
-    for i in range(lib.gf_job_round_count(handle)):
-        lib.gf_job_round(handle, i, info)
-        final = tuple(info.final_workers[0 : info.n_final_workers])
-        yield Round(
-            info.round,
-            ROUND_STATES[info.state],
-            final,
-            info.pushes,
-            info.bytes,
-            info.age_ms / 1000,
-        )
+def _round_of(info: CData) -> Round:
+    final = tuple(info.final_workers[0 : info.n_final_workers])
+    state = ROUND_STATES[info.state]
+    return Round(info.round, state, final, info.pushes, info.bytes, info.age_ms / 1000)
 
 
-def job_of(handle: CData, place: JobAndPart, nodes: tuple[Node, ...] | None, created: bool) -> Job:
+def job_of(handle: CData, place: JobAndPart, nodes: tuple[Node, ...] | None) -> Job:
     """Copies a gf_job. After gf_job_create(), the gf_job has no nodes: the caller passes them.
 
     Args:
@@ -246,7 +232,7 @@ def job_of(handle: CData, place: JobAndPart, nodes: tuple[Node, ...] | None, cre
     """
     job, part = place
     rules = {
-        name: getattr(lib, f"gf_job_{name}")(handle)
+        name: getattr(handle, name)
         for name in (
             "world_size",
             "quorum",
@@ -259,12 +245,14 @@ def job_of(handle: CData, place: JobAndPart, nodes: tuple[Node, ...] | None, cre
     for policy, values in _POLICIES.items():
         names = {code: name for name, code in values.items()}
         rules[policy] = names[rules[policy]]
+    if nodes is None:
+        nodes = tuple(_node_of(handle.nodes[i]) for i in range(handle.n_nodes))
     return Job(
-        Part(job.decode(), to_str(lib.gf_job_part(handle)), part.pointer.number if part else 0),
-        nodes=tuple(_nodes(handle)) if nodes is None else nodes,
-        grace=lib.gf_job_grace_ms(handle) / 1000,
-        rounds=tuple(_rounds(handle)),
-        created=created,
-        job_id=lib.gf_job_id(handle),
+        Part(job.decode(), to_str(handle.part), part.pointer.number if part else 0),
+        nodes=nodes,
+        grace=handle.grace_ms / 1000,
+        rounds=tuple(_round_of(handle.rounds[i]) for i in range(handle.n_rounds)),
+        created=handle.created,
+        job_id=handle.id,
         **rules,
     )
