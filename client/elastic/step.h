@@ -3,7 +3,7 @@
  * 1. After ORDER_START, the worker sends its pulls, which wait for the means.
  * 2. It claims work, and waits for an order.
  * 3. After ORDER_COMPUTE, it adds the micro-batches of its assignment, and reports its progress
- *    before each one. It then starts to push the sum, and returns to 2. With several servers, it
+ *    between them. It then starts to push the sum, and returns to 2. With several servers, it
  *    also pushes the markers that elastic/placement.h describes.
  * 4. After ORDER_DONE, it waits for the remaining means.
  *
