@@ -56,16 +56,16 @@ static void spec_write_rules(Gradfold__V1__JobSpec *message, const gf_job_args *
         SET(message, number, args->part->number);
     }
     SET(message, world_size, args->world_size);
-    SET_IF_GIVEN(message, quorum, args->quorum);
-    SET_IF_GIVEN(message, grace_ms, args->grace_ms);
+    SET(message, quorum, args->quorum);
+    SET(message, grace_ms, args->grace_ms);
     SET_IF_GIVEN(message, reduction, (Gradfold__V1__Reduction)args->reduction);
     SET_IF_GIVEN(message, accumulation, (Gradfold__V1__Accumulation)args->accumulation);
     SET_IF_GIVEN(message, non_finite, (Gradfold__V1__NonFinite)args->non_finite);
     SET_IF_GIVEN(message, durability, (Gradfold__V1__Durability)args->durability);
     SET_IF_GIVEN(message, retain_rounds, args->retain_rounds);
     SET_IF_GIVEN(message, round_bytes, args->round_bytes);
-    SET_IF_GIVEN(message, error_feedback, args->error_feedback);
-    SET_IF_GIVEN(message, internal, args->internal);
+    SET(message, error_feedback, args->error_feedback);
+    SET(message, internal, args->internal);
 }
 
 gf_code spec_message_init(struct spec_message *spec, const gf_job_args *args, gf_error *error)

@@ -4,8 +4,6 @@ A training is a function that makes a new model, and yields after each update. I
 its state is in the dict that it gets.
 """
 
-import collections
-
 import numpy as np
 import pytest
 
@@ -147,12 +145,9 @@ def test_workers_that_replace_each_other_end_as_one_worker(client, name, caplog,
     states = [train(client, name, training, dtype, until=until) for until in (2, 6, None, None)]
     assert states[0] != states[1] != states[2]
     assert states[2] == states[3] == alone
-    lines = collections.Counter(record.getMessage()[:20] for record in caplog.records)
-    assert not [
-        line
-        for line in lines
-        if not line.startswith(("job '", "the server has", "the last worker"))
-    ]
+    lines = [line.removeprefix("gradfold: ").removeprefix("warning: ") for line in caplog.messages]
+    usual = "job '", "the server has", "the last worker"
+    assert not [line for line in lines if not line.startswith(usual)]
 
 
 @pytest.mark.parametrize(
