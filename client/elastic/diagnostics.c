@@ -184,7 +184,7 @@ void diagnose_costs(gf_loop *loop)
             costs.step_s, costs.microbatch_s, costs.adding_s, costs.exchange_s, remedies);
 }
 
-/* A worker saves only between its steps, so with long steps, each healthy join has such a wait. */
+/* Workers save only between steps, so with long steps it is normal that a joining worker waits. */
 static void log_wait_for_training_workers(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;

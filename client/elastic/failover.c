@@ -10,8 +10,9 @@
 #include "link/report.h"
 
 enum {
-    LOOKS_BEFORE_MOVE =
-        4 /* a worker with long micro-batches ranks the servers so often, at least */
+    /* However long a micro-batch takes, another server must win this many comparisons in a row
+     * before it becomes the worker's coordinator. */
+    LOOKS_BEFORE_MOVE = 4
 };
 
 /* The first number that differs decides. */
@@ -67,8 +68,9 @@ static struct server_view *best_server(const struct loop_job *job,
     return best;
 }
 
-/* The reports do not change while the worker computes. So a long micro-batch would turn one passing
- * difference into a move, which drops the result of that micro-batch. */
+/* Counts at most a part of the time in which the worker has computed, because it gets no reports of
+ * the servers meanwhile. Otherwise, one outdated report would change the coordinator after a long
+ * micro-batch, and the result of that micro-batch would be lost. */
 static void discount_absence(struct server_list *servers)
 {
     const uint64_t now_ms = clock_now_ms();

@@ -239,9 +239,9 @@ static gf_code read_checkpoint_every(uint32_t *steps, gf_error *error)
     return GF_OK;
 }
 
-/* The options of `gradfold worker` arrive as variables. No binding reads them itself, so they mean
- * the same in each language. layout.c reads that of the rounding, and folder_reading.c that of the
- * checkpoint folder. */
+/* The options of `gradfold worker` arrive as environment variables. The library reads the loop's
+ * defaults from them, so they mean the same in each language. layout.c reads GRADFOLD_ROUNDING, and
+ * folder_reading.c reads GRADFOLD_CHECKPOINT_DIR. */
 static gf_code apply_defaults(gf_loop_args *args, gf_error *error)
 {
     if (args->job == NULL)

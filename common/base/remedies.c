@@ -8,7 +8,7 @@
 #define ROUNDED_SHARE       0.25
 #define ROUNDING_S_FOR_BYTE 2e-9
 #define EXCHANGE_SHARE_MAX  0.25 /* of the computing; further local steps gain little */
-#define LOCAL_STEPS_FACTOR  1.5  /* so many times as many steps reach the same loss */
+#define LOCAL_STEPS_FACTOR  1.5  /* assumed ratio of the steps with and without local steps */
 
 enum {
     ROUNDED_BYTES_MIN = 64 << 10, /* a smaller exchange takes its time for round trips */

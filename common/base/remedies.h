@@ -7,7 +7,7 @@
 
 enum {
     REMEDIES_TEXT_MAX = 400,
-    /* Of local steps, and a Trainer's default. Eight have needed twice as many steps as four. */
+    /* The most replicas that the advice recommends for local steps: more learn less in a step. */
     REPLICAS_MAX = 4
 };
 

@@ -39,8 +39,8 @@ _OUTER_MOMENTUM = 2 / 3  # 0.5 learns less from scratch, and 0.75 learns less in
 # with this share of the learning rate, four replicas move about as far as the plain script.
 _RATE_SHARE = 0.7
 
-# The unit, as a share of the expected spread of a replica's change. With 0.7, a LoRA needed clearly
-# more steps than without rounding. Each halving costs one bit for each weight.
+# The unit, as a share of the expected standard deviation of a replica's change. Halving it costs
+# one bit for each weight. "fine" cannot be 0.7, with which a LoRA needed clearly more steps.
 _UNIT_SHARES = {"off": None, "coarse": 1.0, "fine": 0.5}
 # In units. At this spread, rounding to the nearest keeps 91 % of a small bias in Gaussian noise.
 _NEAREST_SPREAD_MIN = 0.4
@@ -48,8 +48,8 @@ _UNITS_MAX = 2**24  # in a change. float32 has all whole numbers up to here
 _UNIT_MIN = 2**-22  # so a script can change a weight by up to 4, even if all rates are 0
 # The loop rounds a mean of integers. A mean of multiples of 12 is exact for up to four replicas.
 _CODES_PER_UNIT = 12
-# Small changes of both signs then differ only in their lowest byte, so the other three cost almost
-# nothing after the lossless compression. That also holds for a sum of up to four replicas.
+# With this offset, the codes of small changes of both signs differ only in their lowest byte, also
+# in a sum of four replicas. The lossless compression then removes the other three bytes.
 _CODE_OF_ZERO = 100
 _DROPPED_MOMENT_BITS = 10  # of a float32. The error of 6e-5 is far below the noise of a moment
 

@@ -14,7 +14,7 @@ import torch
 
 from gradfold._elastic.log import log_line
 
-_ZERO = 1e-6  # a loss whose terms cancel, as in GRPO, consists of rounding
+_ZERO = 1e-6  # absolute tolerance, because a loss near zero is mostly rounding error
 
 
 def first_step_metrics(

@@ -14,7 +14,7 @@ from _gradfold_startup import patches
 _TABLES = ("_metrics", "_stored_metrics")
 _TOKENS, _TRL_TOKENS = "tokens", "tokens of TRL"
 _METRIC_OWN_BYTES = 9  # as in ElasticLoop.push()
-_METRICS_BYTES = 3900  # that takes 4000, and a replica adds three metrics of its own
+_METRICS_BYTES = 3900  # push() allows 4000, and a replica adds three metrics of its own
 
 
 def callbacks_with_state(trainer: Any) -> list[Any]:

@@ -193,7 +193,7 @@ class Worker:
                 f"momentum and its number of calls. {checks.USE_TORCHRUN}"
             )
         self._outside.check_batches()
-        # The first unit reads only the first batch, so the others need not stay in memory.
+        # compute(0) reads only the first batch, so the others need not stay in memory.
         batches = [batches[0]] * len(batches)
 
         def try_batch() -> list[Any]:
