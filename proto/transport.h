@@ -1,11 +1,11 @@
-/* Byte streams for the client and the server: one row of functions for each transport.
+/* The byte streams of the client and the server. Each transport is one row in a table of
+ * functions, so the code that reads and writes frames is the same for all transports.
  *
- * A stream never blocks, and does not buffer what is written. The caller polls stream.fd.
+ * A stream never blocks, and does not buffer what is written. The caller polls stream.fd instead.
  *
- * A stream begins as TCP or as a Unix socket. TLS is a row of its own (common/tls/channel.h): a TCP
- * stream changes to it before any data is read. Lossless compression is a row on top of TCP or TLS
- * (common/lossless/sections.h).
- */
+ * Every stream begins as TCP or as a Unix socket. A TCP stream can switch to the transport for TLS
+ * (common/tls/channel.h) before any data is read. Lossless compression is a further transport,
+ * which calls TCP or TLS below it (common/lossless/sections.h). */
 #pragma once
 
 #include <stdbool.h>

@@ -1,23 +1,22 @@
-/* A communicator, and the thread that moves the chunks of its collectives.
+/* A communicator, and the thread that runs its collectives, which we call the *engine*. On each
+ * machine, one rank (the *leader*) talks to the servers for the other ranks (its *followers*).
  *
- * 1. Callers append collectives to `submitted`. The engine cuts them into chunks (plan.h).
- * 2. It *issues* chunks in their order, up to WINDOW_CHUNKS ahead. A follower writes its data to
- *    its mailbox (machine.h). A leader reserves a request to a server (shards.h, buckets.h), and
- *    gives the chunk to one of its threads (lanes.h). The end of a collective does not stop this,
- *    so the links stay busy.
- * 3. It *retires* the chunks that are done, in the same order. The last chunk completes its
- *    collective.
+ * 1. Callers append collectives to `submitted`, and the engine cuts them into chunks (plan.h).
+ * 2. The engine *issues* the chunks in order, with at most WINDOW_CHUNKS in flight. It continues
+ *    with the next collective without waiting, so that the links stay busy. A follower writes a
+ *    chunk to shared memory (machine.h). A leader reserves a request to a server (shards.h,
+ *    buckets.h), and hands the chunk to one of its threads (lanes.h).
+ * 3. The engine *retires* finished chunks in the same order. A collective is complete when its
+ *    last chunk is retired.
  *
- * The first chunk of a collective is its call (calls.h). So no collective completes unless all
- * ranks make the same call.
+ * The first chunk of a collective describes the call itself, and is compared among the ranks
+ * (calls.h). Otherwise, ranks that call different collectives would add unrelated tensors.
  *
- * What can go wrong:
- *   2  a follower has ended, or makes a different call
- *   3  a connection is lost: its requests are repeated, and nothing fails
- *   3  the calls differ, a server has restarted, or a rank has left (notices.h)
- *   3  no chunk has ended for the timeout
- * The first failure ends the thread, and is the outcome of all collectives that are not
- * complete. */
+ * A lost connection is harmless, because its requests are sent again. These events are failures:
+ *   2  a follower has exited, or makes a different call
+ *   3  the machines' calls differ, a server has restarted, or a rank has left (notices.h)
+ *   3  no chunk has finished within the timeout
+ * The first failure stops the engine, and all unfinished collectives return that error. */
 #pragma once
 
 #include "collectives/calls.h"

@@ -1,8 +1,10 @@
-/* The program's calls on an elastic loop, as a state machine. loop_state.h lists the other files.
+/* The state machine behind the program's calls on an elastic loop. loop_state.h lists the other
+ * files of the loop.
  *
- * A program may change its state anywhere in a step, also before the micro-batches. So the state is
- * saved and replaced only in PHASE_BETWEEN_STEPS. If a step loses its mean, the program finishes it
- * with zeros, and a later checkpoint then replaces the state. */
+ * The loop saves and replaces the program's state only in PHASE_BETWEEN_STEPS, because the program
+ * may change its state anywhere in a step, even before the micro-batches. If the mean of a step is
+ * lost, the program therefore finishes that step with zeros as the mean, and the loop then
+ * overwrites the wrong state with a checkpoint. */
 #include "elastic/loop_state.h"
 
 #include <stdio.h>

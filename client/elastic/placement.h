@@ -1,12 +1,13 @@
-/* Which server has which chunk of the means. The coordinator decides that, and the workers create
- * the parts. docs/design/elastic.md has the rules.
+/* A *placement* says which server sums which chunk of the gradient. The coordinator chooses the
+ * placement, and the workers create its parts on the servers. docs/design/elastic.md has the rules.
  *
- * The servers of a placement are its *shard servers*, and the first is the coordinator. They take
- * the chunks in turn. With several shard servers, the coordinator has two more chunks without nodes:
- *   - The *begin marker* of an assignment is pushed first. So the coordinator decides the bounds of
- *     all assignments.
- *   - The *commit marker* is pushed when all other chunks are accepted. So a step that is done on
- *     the coordinator is complete on all shard servers. */
+ * The chunks are dealt out in turn to the placement's *shard servers*, the first of which is the
+ * coordinator. If there are several, a worker also pushes two empty chunks to the coordinator for
+ * each assignment:
+ *   - It pushes the *begin marker* before all other chunks. The coordinator alone thereby decides
+ *     the ranges of micro-batches, so the servers cannot accept ranges that overlap.
+ *   - It pushes the *commit marker* after all other chunks have been accepted. The coordinator
+ *     therefore cannot end a step while a shard server still lacks a chunk. */
 #pragma once
 
 #include "elastic/layout.h"

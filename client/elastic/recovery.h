@@ -1,8 +1,9 @@
-/* Brings a worker in step with its job. One path serves a start, a join, a checkpoint, a worker that
- * was frozen, and the loss of any server. docs/design/elastic.md has the rules.
+/* Brings a worker's state up to date with its job, and gets permission to begin a step. The same
+ * code handles a start, a join, a checkpoint, a worker that was frozen and the loss of a server,
+ * so a rare failure runs code that is used all the time. docs/design/elastic.md has the rules.
  *
  * 1. If anything has failed, the worker checks its servers, and chooses a coordinator.
- * 2. It tells the coordinator its position, and follows the orders:
+ * 2. It reports its position to the coordinator, and follows the orders in the answers:
  *      ORDER_HASH   report the hash of the state, for a checkpoint
  *      ORDER_SAVE   upload the state
  *      ORDER_WRITE  write the state to the checkpoint folder
@@ -10,8 +11,8 @@
  *      ORDER_MOVE   go back to 1, and choose the coordinator that the answer names
  *      ORDER_START  begin the step, on the placement that the answer names
  *
- * Within a step the program may have changed its state. So the state is then neither hashed nor
- * saved: a failover only begins the step's sum again. */
+ * A failover in the middle of a step only restarts that step's sum. It neither hashes nor saves
+ * the state, because the program may already have changed a part of it. */
 #pragma once
 
 #include "elastic/loop_state.h"

@@ -1,18 +1,18 @@
-/* The client's event loop. It runs in whichever thread waits for an operation.
+/* The client's event loop. It runs in whichever thread waits for an operation, so that a blocking
+ * call need not wake another thread.
  *
- *   1. A thread that waits for an operation becomes the driver, if there is none. It repeats the
- *      turns of all links (link/link.h) for all operations, until its own has ended.
- *   2. Other waiting threads sleep. When the driver's operation has ended, one of them becomes the
- *      driver.
- *   3. The background thread drives while operations are in flight and no thread waits. It exists
- *      from the first asynchronous operation on.
+ *   1. The first thread that waits becomes the *driver*. It sends and receives on all connections
+ *      (link/link.h), for the operations of all threads, until its own operation has ended.
+ *   2. Other waiting threads sleep. When the driver returns, one of them takes over.
+ *   3. If operations are in flight and no thread waits, a background thread is the driver. The
+ *      first asynchronous operation starts that thread.
  *
- * One thread can encrypt and send only some Gbit/s. So a link can have an *I/O thread* instead,
- * which alone makes the turns of its links, until the handle is closed.
+ * A connection can instead be given to an *I/O thread*, which serves it until the client is
+ * closed, because a single thread can encrypt and send only a few Gbit/s.
  *
- * These threads hold the lock, except while they wait in poll(), read or write. A thread that ends a
- * request first calls event_loop_quiesce(), which waits for the current reads and writes, because
- * those may use the caller's memory. */
+ * All these threads hold the client's lock, except during poll(), reads and writes. A read or a
+ * write may use the caller's memory. So a thread that ends a request must first wait for them, by
+ * calling event_loop_quiesce(). */
 #pragma once
 
 #include <poll.h>

@@ -1,12 +1,12 @@
-/* One request: the bytes to send, how many of them are sent, and the outcome.
+/* One request to a server: the bytes to send, how many of them have been sent, and the outcome.
  *
  *     QUEUED ──► SENDING ──► AWAITING ──► DONE
  *        ▲          │            │
  *        │          └──► AGAIN ◄─┘   the connection was lost, or the server is stopping
  *        └────────────────┘
  *
- * A server may refuse a push at its header, while the body is still being sent. Then the rest of
- * the body is sent too, so that the server can find the next frame. Only then the request is DONE.
+ * A request is DONE only when its whole body has been sent, even if the server has already
+ * refused it after reading the header. The server could otherwise not find the next frame.
  *
  * The lock of the link also protects its requests (link.h). */
 #pragma once

@@ -1,19 +1,18 @@
-/* The four operations of storage.h for URLs. A Python process does them with fsspec, because
- * credentials, regions and three clouds are a library's work. bucket_helper.py is that program.
+/* Implements the four operations of storage.h for URLs. A Python process, bucket_helper.py,
+ * performs them with fsspec, so that gradfold needs no code for each cloud and its credentials.
  *
- * 1. The first operation starts the helper, and sends it its own source through a socket. So a
- *    program in C needs only Python and fsspec, and both sides always have one version.
- * 2. Each operation is a request, and frames up to FRAME_DONE. One runs at a time.
- * 3. The helper ends when the socket is closed.
+ * 1. The first operation starts Python, and sends it the helper's source through a socket. A
+ *    program in C therefore needs only Python and fsspec, and both sides have the same version.
+ * 2. Each operation is one request, followed by frames up to FRAME_DONE. Only one runs at a time.
+ * 3. The helper exits when the socket is closed.
  *
  * What can go wrong:
- *   1  Python or a package is missing   the operation fails, and names the command that installs it
- *   2  a request hangs                  the socket is closed, and the next operation has a new helper
- *   2  credentials expire, or the       as above, after any failure but ENOENT. A listing that fails
- *      connection drops                 on an old helper is repeated at once on a new one
- *   2  an upload is interrupted         the helper aborts it, because FRAME_COMMIT has not come
- *   2  the store keeps other bytes      their number differs, so the file is deleted, and the write
- *                                       fails */
+ *   1  Python or a package is missing  the operation fails, and names the command that installs it
+ *   2  a request hangs                 the helper is closed; the next operation starts a new one
+ *   2  credentials expire, or the      any error but ENOENT also replaces the helper. A listing
+ *      connection drops                that fails on an old helper is repeated on a new one
+ *   2  an upload is interrupted        the helper aborts it, because FRAME_COMMIT has not arrived
+ *   2  the stored size is wrong        the file is deleted, and the write fails */
 #pragma once
 
 #include "storage/storage.h"

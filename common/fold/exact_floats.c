@@ -1,43 +1,42 @@
-/* EXACT for floats: how a sum is exact and fast at once.
+/* The policy EXACT for floats. Its result is the exact real sum, correctly rounded. The result
+ * therefore depends only on the set of contributions, and not on their order, or on batches,
+ * threads, instruction sets or retries.
  *
- * The result is the correctly rounded value of the exact real sum. So it depends on the set of
- * contributions only, not on their order, on batches, threads, instruction sets or retries.
+ * Adding. Each element's exact sum is kept in the cheapest of three forms, or *tiers*, that can
+ * hold it. Gradients of similar size stay in tier 0, which costs little more than plain additions.
  *
- * Adding. The state of an element is always its exact sum, in one of three tiers:
+ *   tier 0   hi         one double          as long as every addition to hi was exact
+ *   tier 1   hi + lo    two doubles         lo collects the exact rounding errors of hi
+ *   tier 2   integer    320 bits or more    holds any sum of finite values (wide.h)
  *
- *   tier 0   hi         one double          while every addition to hi was exact
- *   tier 1   hi + lo    two doubles         lo takes what additions to hi lose, exactly
- *   tier 2   integer    320 bits or more    any finite values (wide.h)
+ * 1. A kernel adds up to eight contributions to a copy of a block's sums, and detects whether any
+ *    addition was inexact.
+ * 2. If all additions were exact, the copy replaces the block's sums.
+ * 3. Otherwise, the block is converted to the next tier, and step 1 is repeated. If there is no
+ *    memory for that tier, the block stays unchanged, and the caller must keep the tensors.
  *
- * 1. A kernel adds up to eight contributions to a block, in a copy of its state, and detects any
- *    addition that was inexact.
- * 2. All were exact: the copy becomes the state.
- * 3. Otherwise the block moves to the next tier, which changes no sum, and step 1 is repeated.
- *    Without memory for the next tier, the block stays as it is and the caller keeps the tensors.
+ * Reading. The exact sum is rounded once, by the fastest of three methods that is exact:
  *
- * Gradients of similar size stay in tier 0, which costs little more than plain additions.
+ *   one pass   adds in registers. It requires that there is no accumulator, and at most eight
+ *              tensors of the node's dtype, whose weights are 1 or cancel in a mean. Two tensors
+ *              of f32, or up to eight of bf16, are added in f32 (base/fused.h)
+ *   scratch    adds the accumulator and the other tensors in a buffer that fits the L1 cache
+ *   wide       adds a chunk again in integers, if it needs tier 2
  *
- * Reading. The exact sum is rounded once, by the fastest of three ways that is exact:
+ * Weights. Multiplying an element by its contribution's weight is exact, because the product of
+ * two 24-bit significands fits a double. An f64 is split, and multiplied in two halves.
  *
- *   one pass   no accumulator and at most eight tensors of the node's dtype, whose weights are 1 or
- *              cancel in a mean: all in registers. Two of f32, or up to eight of bf16, are added
- *              in f32 (base/fused.h)
- *   scratch    the accumulator's state and the other tensors are added in the first cache level
- *   wide       a chunk that needs tier 2 is summed again, in integers
- *
- * A weight multiplies the elements of a contribution. A float of 24 bits × a weight of 24 bits fits
- * a double. An f64 is multiplied in two halves.
- *
- * An element that is code × scale has at most 31 bits. The scales of a block can show that all
- * additions are exact. Then none is checked, and the sum is faster than that of f32.
+ * Quantized tensors. An element is a code times a scale, and has at most 31 significant bits. If
+ * the scales of a block prove that all additions are exact, the kernel skips the checks. Such a
+ * sum is faster than one of f32.
  *
  * Special cases:
- * - A sum that becomes infinite or NaN stays so in hi. lo and the integer leave such values out.
- * - f64 begins in tier 1. Values from 2^1000 on, or more than TIER1_F64_MAX contributions, need
- *   tier 2, because the error of an addition that overflows is unknown.
- * - A chunk is stored after all its inputs were read, so `out` may be one of the tensors.
- * - Another process may write to the tensors meanwhile. So each way reads the tensors anew and
- *   uses no result of the way that failed before. */
+ * - If a sum becomes infinite or NaN, hi keeps that value. lo and the integer ignore such values.
+ * - f64 begins in tier 1. It needs tier 2 for values of 2^1000 or more, or for more than
+ *   TIER1_F64_MAX contributions, because the error of an addition that overflows is unknown.
+ * - `out` may be one of the tensors, because a chunk is stored only after its inputs were read.
+ * - Each method reads the tensors again, and uses no result of a method that has failed, because
+ *   another process may be writing to the tensors. */
 
 #include <float.h>
 #include <limits.h>

@@ -1,11 +1,11 @@
-/* The fold adds the contributions to one node, exactly or in order.
+/* A *fold* adds the contributions to one node, either exactly or in their order.
  *
- * All functions are pure: they work on memory and know no jobs, sockets or threads. Several
- * threads may fold different blocks of the same node at once.
+ * The functions compute only on memory that they are given, and know no jobs, sockets or threads.
+ * Several threads may therefore fold different blocks of one node at once.
  *
- * The contributions to a node are numbered 0, 1, 2 … in the order in which they became eligible.
- * Each call takes a run of them, `struct terms`, and a range of blocks. A block has FOLD_BLOCK
- * elements. Tensors and results may be unaligned. */
+ * A node's contributions are numbered 0, 1, 2 … in the order in which they became ready to be
+ * added. Each call takes consecutive contributions, as `struct terms`, and a range of blocks of
+ * FOLD_BLOCK elements each. Tensors and results need not be aligned. */
 #pragma once
 
 #include <stdbool.h>

@@ -1,12 +1,13 @@
-/* A packed tensor is a lossless form of f32 whose elements mostly fit bf16, or are mostly zero. The
- * second and later components of a partial sum are like that.
+/* A *packed* tensor stores f32 elements without loss, in half the space or less if most of them
+ * fit bf16 or are zero. That is true of the second and later components of a partial sum.
  *
- * It consists of 32-bit words:
- *   1. The upper halves of all elements, padded to a whole word. A packed tensor that is too short
- *      for them has none, and its elements are zeros.
- *   2. Patches, by ascending index. Each is an index, and the f32 that replaces that element.
+ * A packed tensor consists of 32-bit words:
+ *   1. The upper 16 bits of each element, padded to a whole word. If the tensor is too short to
+ *      contain them, this section is absent, and all elements are zero before the patches.
+ *   2. *Patches*, by ascending index. Each is an index and the f32 that replaces that element.
  *
- * Patches that are out of order or out of range give wrong elements, and do no other harm. */
+ * A peer may send patches that are out of order or out of range. They cause wrong elements, but no
+ * other harm. */
 #pragma once
 
 #include "fold/fold.h"

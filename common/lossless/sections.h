@@ -1,11 +1,11 @@
-/* Lossless compression as a transport (proto/transport.h), on top of TCP or TLS.
+/* Lossless compression on top of TCP or TLS. It is a transport (proto/transport.h), so callers
+ * read and write uncompressed frames, and need not know of it.
  *
- * Each direction is a sequence of sections, which are raw or encoded. docs/reference/protocol.md
- * has the format. Callers read and write the bytes of frames, as with any transport.
+ * On the wire, each direction is a sequence of *sections*, each of which is raw or compressed.
+ * docs/reference/protocol.md specifies the format. stream.received counts these wire bytes.
  *
- * `read` returns -EBADMSG for a damaged section. Later calls drop all bytes of the peer, so that
- * the caller can still send an error and wait for the end of the stream. stream.received counts
- * bytes before decoding. */
+ * If a section is damaged, `read` returns -EBADMSG. Later calls discard all that the peer sends,
+ * so that the caller can still report the error and wait for the end of the stream. */
 #pragma once
 
 #include "lossless/heuristic.h"

@@ -1,21 +1,21 @@
-/* The checkpoints of an elastic job. A checkpoint is a list of blobs, and a blob is named by its
- * content. So equal blobs are stored once, within a checkpoint and from one to the next.
+/* Stores the checkpoints of an elastic job. A checkpoint is a list of blobs that are named by the
+ * hash of their content, so equal blobs are stored once, even across checkpoints.
  *
- * 1. A worker lists the blobs of a new checkpoint, which is then *pending*. The part reserves
- *    memory for the blobs that it lacks, and the answer names those.
- * 2. Pushes bring the missing blobs, in any order and from any worker. A blob that the store
- *    has written to its file leaves the memory, and each pull reads it from there.
- * 3. core/elastic/saves.h commits the whole checkpoint, in one record. Blobs that it does not
- *    list are dropped.
- * 4. A connection that loads a checkpoint *pins* its blobs. Without that, a slow reader
- *    would never get a whole checkpoint of a fast job.
+ * 1. A worker sends the list of a new checkpoint, which is then *pending*. The server reserves
+ *    memory for the blobs that it lacks, and names them in its answer.
+ * 2. Any worker may push the missing blobs, in any order. Once the store has written a blob to its
+ *    file, the blob's memory is freed, and pulls read the file.
+ * 3. core/elastic/saves.h commits the checkpoint in a single record, so a crash leaves either the
+ *    old checkpoint or the new one. Blobs that are not in the new list are dropped.
+ * 4. A connection that loads a checkpoint *pins* its blobs, which keeps them from being dropped.
+ *    A slow reader could otherwise never download a whole checkpoint of a fast job.
  *
  * What can go wrong:
- *   2  the worker is lost     a different worker lists its own state, and sends what is missing
- *   2  the server restarts    the list is gone, but the blobs stay until the next one
- *   4  memory is short        all pins are released, and their readers begin again
- *   4  pins keep too much     the same for the oldest pins
- *   4  a blob cannot be read  the pull fails, and the next list with that blob asks for it again */
+ *   2  the worker is lost      another worker lists its own state, and sends the missing blobs
+ *   2  the server restarts     the pending list is lost, but its blobs stay until the next list
+ *   4  memory is short         all pins are released, and their readers begin again
+ *   4  pins keep too much      the oldest pins are released, and their readers begin again
+ *   4  a blob cannot be read   the pull fails, and the next save of that blob uploads it again */
 #pragma once
 
 #include "core/core.h"

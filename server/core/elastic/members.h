@@ -1,9 +1,10 @@
-/* What a server knows of the machines of its job, if `gradfold worker --listen` has started it.
- * docs/design/members.md has the rules.
+/* The list of a job's members, as one server knows it. Only a server that was started by
+ * `gradfold worker --listen` has such a list. docs/design/members.md has the rules.
  *
- * The command of each machine announces its member to each server that it reaches, about once a
- * second. It also gives its own server the list of all members that it has heard of. The server only
- * repeats that in its answers, and stores nothing on its disk. */
+ * About once a second, each machine's `gradfold worker` announces that machine to every server
+ * that it reaches. It also tells its own server about all members that it has heard of. The server
+ * only repeats this information in its answers. It writes none of it to disk, because the next
+ * announcements restore it after a restart. */
 #pragma once
 
 #include "core/core.h"

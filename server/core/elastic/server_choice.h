@@ -1,12 +1,12 @@
-/* Which servers a job should use. The choice is a pure function of what the workers and the members
- * have reported. docs/design/members.md has the reasons.
+/* Chooses the servers that sum a job's gradient. The choice is a pure function of the reports of
+ * the workers and the members. docs/design/members.md explains the rules.
  *
  * 1. The candidates are the coordinator, and the servers that all workers can use.
- * 2. A server whose member is leaving is left out, unless all are leaving.
- * 3. A member's server without a measured time is left out until its machine's worker has shown that
- *    the link is not slow.
- * 4. Servers take equal shares, so the slowest one decides the time of an exchange. The slowest are
- *    left out if the exchange is clearly shorter without them.
+ * 2. The server of a member that is leaving is left out, unless all members are leaving.
+ * 3. A member's server that has not been timed yet is left out until that member's worker has
+ *    shown that their common link is not slow, because trying a slow server delays all workers.
+ * 4. The slowest servers are left out if an exchange is clearly shorter without them. All servers
+ *    get equal shares of the gradient, so the slowest one sets the pace.
  *
  * A wrong choice costs only time. */
 #pragma once

@@ -1,13 +1,14 @@
-/* Tombstones mark the runs of elastic jobs that were deleted or superseded. A worker recovers a job
- * that its server lacks, so the server must know the difference between a deletion and a loss.
+/* A *tombstone* records that a run of an elastic job was deleted or superseded. Without it, the
+ * workers would take the missing job for a lost disk, and would recover it.
  *
- * 1. The deletion of an elastic job writes a tombstone for its run, also in the store.
- * 2. Health checks carry the tombstones of a job name in both directions. So a server with an empty
- *    disk or an old backup learns of them: see core/requests/runs.h.
- * 3. A worker whose run has a tombstone is refused.
+ * 1. When an elastic job is deleted, the server stores a tombstone for its run, also on disk.
+ * 2. Health checks carry the tombstones of a job's name in both directions, so a server with an
+ *    empty disk or an old backup learns of them. See core/requests/runs.h.
+ * 3. The server refuses a worker whose run has a tombstone.
  *
- * Dropping a tombstone lets its run come back. So a new tombstone replaces only one of the same
- * name, or of a name that the request's token may delete. */
+ * When there is no room for a new tombstone, it replaces only one of the same job name, or of a
+ * name that the request's token may delete. A client could otherwise bring back another user's
+ * deleted run, by pushing out its tombstone. */
 #pragma once
 
 #include "core/core.h"

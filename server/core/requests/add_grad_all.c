@@ -1,5 +1,6 @@
-/* addGradAll: applies a push. Either all of its tensors are added to the gradients of their nodes,
- * or none is. This is TorchLean's Tape.addGradAll, for each tensor of the push, in three stages:
+/* addGradAll applies a push atomically: either all of its tensors are added to the gradients of
+ * their nodes, or none is. For each tensor, this is TorchLean's Tape.addGradAll. It has three
+ * stages, so that every check that can refuse a push comes before any change:
  *
  * 1. Validate, when the header arrives. push.c calls grad_decide_list() of fold/tape.c, or
  *    grad_decide() for each component of a partial sum.

@@ -1,20 +1,21 @@
-/* The requests Claim, Save and Load of the workers of an elastic job.
+/* Answers the requests Claim, Save and Load, which the workers of an elastic job send.
  *
- * 1. A claim replaces all that the server knew of its worker.
- * 2. A worker that begins, resumes or ends a step may need a new placement:
- *    core/elastic/placements.h decides that. Then core/elastic/saves.h tells the worker whether to
- *    hash, save or load a state, or to start, unless the worker must move to a different server.
- * 3. Within a step, core/elastic/scheduler.h assigns the micro-batches, until the step has its mean.
- *    A worker on a long path gets its share of the next step with ORDER_DONE, if 2. would have
- *    nothing to do for that step.
- * 4. A claim without an order waits until its time is over. Whatever can change an order wakes the
- *    job.
+ * 1. Each claim replaces everything that the server knew about its worker, so a restarted server
+ *    needs no stored plan.
+ * 2. If the worker begins, resumes or ends a step, core/elastic/placements.h decides whether the
+ *    job needs a new placement, and whether the worker must move to another server. If it stays,
+ *    core/elastic/saves.h tells it to hash, save or load a state, or to start the step.
+ * 3. Within a step, core/elastic/scheduler.h assigns micro-batches until the mean is complete. A
+ *    distant worker receives its share of the next step together with ORDER_DONE, which saves
+ *    round trips. That is allowed only if 2. would have nothing to do for the next step.
+ * 4. If there is no order for the worker yet, its claim waits until its timeout. Any event that
+ *    can change an order wakes the job, which then examines the waiting claims again.
  *
- * After a claim with `finish`, the first checkpoint of that step or of a later one is the last.
+ * After a claim with `finish`, the next checkpoint of that step or a later one is the job's result.
  *
  * What can go wrong:
- *   the connection is lost       the worker is forgotten, so its assignments are free
- *   the placement is replaced    claims for work get NOT_FOUND, and their workers resume the step */
+ *   the connection is lost     the server forgets the worker, and others get its assignments
+ *   the placement is replaced  claims for work get NOT_FOUND, and their workers resume the step */
 #include "core/requests/claim.h"
 
 #include <inttypes.h>

@@ -1,16 +1,18 @@
-/* What must hold in every history. chronicle.c adds progress.
+/* Checks the invariants of docs/design/elastic.md in every simulated history. chronicle.c also
+ * checks that the job makes progress.
  *
- * 1. States are whole: each checkpoint, each result, and each state that a sound worker begins a step
- *    with has the bits of a plain loop from the initial weights of its run.
- * 2. Nothing is overwritten: no worker and no server goes back in its run, or leaves a run that has
- *    no tombstone. The checkpoint of a superseded run stays. A new worker begins
- *    no run while a server knows one, even if that server is silent.
- * 3. No run returns whose deletion is known: a server that knows of it never has the run. After
- *    news_time(), neither do the workers that reach this server, nor the servers that they reach.
- * 4. No stale part stays on a server that answers.
- * 5. A worker fails only after a deletion, if it has nothing to lose, or if it calls finish() after
- *    a lost step. excuse_of() has the only reasons for which it may wait.
- * 6. Before a worker has a step, the lines after each earlier update have run outside of a replay. */
+ * 1. Each checkpoint, each result, and each state with which a correct worker begins a step is
+ *    bitwise equal to the state of a plain loop that began with the same weights.
+ * 2. No worker and no server returns to an earlier step of its run, or abandons a run that has no
+ *    tombstone. A superseded run keeps its checkpoint. A new worker begins no run while any server
+ *    stores one, even a server that does not answer.
+ * 3. A deleted run never comes back on a server that knows of the deletion. After news_time(), the
+ *    same holds for the workers that reach this server, and for the servers that they reach.
+ * 4. A server that answers keeps no part that is out of date.
+ * 5. A worker exits with an error only after a deletion, if it has no work to lose, or if it calls
+ *    finish() after a lost step. It may wait only for the reasons in excuse_of().
+ * 6. Before any worker begins a step, the program's code after each earlier update has run at
+ *    least once outside of a replay. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <string.h>

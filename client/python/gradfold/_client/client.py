@@ -1,4 +1,4 @@
-"""The client: connects, creates jobs, pushes and pulls."""
+"""The client for push and pull: connects to a server, creates jobs, pushes and pulls."""
 
 import collections
 import contextlib

@@ -1,4 +1,8 @@
-"""A training loop whose workers come and go. This module binds elastic.h, and adds the trees."""
+"""The elastic loop: a training loop that workers can join and leave at any time.
+
+The logic is in the C library (gradfold/elastic.h), so that all languages behave alike. This module
+calls it, and converts between its lists of arrays and Python's nested dicts and lists.
+"""
 
 import json
 import math

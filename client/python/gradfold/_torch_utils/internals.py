@@ -1,6 +1,7 @@
-"""Uses of names that PyTorch does not promise to keep. `compat` has those that vary by version.
+"""All uses of PyTorch's private names, except those that differ between versions (see `compat`).
 
-Each of these names needs a row in _gradfold_startup/patches.py.
+Add each new name to _gradfold_startup/patches.py. gradfold checks the names in that table, so that
+a rename in PyTorch causes a clear error at the start.
 """
 
 import functools

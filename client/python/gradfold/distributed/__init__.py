@@ -1,11 +1,15 @@
 """gradfold as a backend of torch.distributed: `init_process_group("gradfold")`.
 
-Scripts need not import this package. PyTorch finds it through entry points.
+Scripts need not import this package, because PyTorch finds it through entry points.
 
-The ranks meet in `_bootstrap`, and start their servers in `_private_servers`. A bucket of DDP then
-takes this way: `_backend` gets the call, `_work` queues it, `_collectives` describes it, `_pieces`
-copies it to the host, and `_group` submits it to the communicator of the C library.
-client/collectives/engine.h tells the rest. `_comm_hook` takes part only with gradient compression.
+The ranks find each other in `_bootstrap`, and start their servers in `_private_servers`. When DDP
+reduces a bucket of gradients, the bucket passes through these modules:
+
+1. `_backend` receives PyTorch's call, and `_work` queues it.
+2. `_collectives` describes the operation, and `_pieces` copies the tensor to the host.
+3. `_group` submits it to the C library, where client/collectives/engine.h continues the story.
+
+`_comm_hook` is used only for gradient compression.
 """
 
 import re

@@ -1,4 +1,8 @@
-"""The methods that PyTorch calls. Each checks its arguments, and leaves the rest to a thread."""
+"""The methods of the backend that PyTorch calls.
+
+Each method only checks its arguments and queues the work for a thread, so that a collective can
+overlap with the script's computation.
+"""
 
 import atexit
 import datetime

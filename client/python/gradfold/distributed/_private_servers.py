@@ -1,12 +1,14 @@
-"""Without $GRADFOLD_SERVER, the first rank of each machine starts `gradfoldd --private`.
+"""Starts `gradfoldd --private` on each machine, so that a script needs no server of its own.
 
-1. The server makes a folder with a new token, and prints the folder's path.
-2. Each rank of the machine registers in that folder. The server ends after its last rank, also
-   after kill -9. server/private.h tells how.
-3. The first rank offers a token and several addresses. The ranks of other machines try each. The
-   token pins the server's key, so an address that leads to a different server does no harm.
-4. A rank that waits asks the servers whether one of their ranks has died. A private server never
-   restarts, so a refused connection shows that the server itself has died.
+This happens in the machine's first rank, unless $GRADFOLD_SERVER names a server.
+
+1. The server creates a folder that contains a new token, and prints the folder's path.
+2. Each rank of the machine registers in that folder. The server exits after its last rank, even if
+   that rank was killed with SIGKILL. server/private.h explains how.
+3. The first rank publishes a token and several addresses, and the ranks of other machines try each
+   address. One that leads to a different server is harmless, because the token pins the key.
+4. A waiting rank asks the servers whether one of their ranks has died. A refused connection means
+   that the server itself has died, because a private server is never restarted.
 """
 
 import fcntl

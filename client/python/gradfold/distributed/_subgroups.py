@@ -1,8 +1,8 @@
-"""Gives a subgroup that lies within one machine to PyTorch's own backends.
+"""Hands a subgroup to PyTorch's own backends if all its ranks are on one machine.
 
-Tensor parallelism and HSDP exchange much data in such groups. NCCL moves it from GPU to GPU, where
-gradfold would copy it through the host. Their sums are those of NCCL or gloo, and are not exact.
-dist.get_backend() still returns the name that the script has given.
+Tensor parallelism and HSDP exchange much data in such groups. NCCL moves it directly from GPU to
+GPU, whereas gradfold would copy it through the host. The sums of these groups therefore come from
+NCCL or gloo, and are not exact. dist.get_backend() still returns the name that the script chose.
 """
 
 import functools
