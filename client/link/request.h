@@ -5,8 +5,8 @@
  *        │          └──► AGAIN ◄─┘   the connection was lost, or the server is stopping
  *        └────────────────┘
  *
- * A request is DONE only when its whole body has been sent, even if the server has already
- * refused it after reading the header. The server could otherwise not find the next frame.
+ * If the server refuses a push after reading its header, the request is DONE only when the rest
+ * of the body has been sent. The server could otherwise not find the next frame.
  *
  * The lock of the link also protects its requests (link.h). */
 #pragma once

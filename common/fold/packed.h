@@ -1,4 +1,4 @@
-/* A *packed* tensor stores f32 elements without loss, in half the space or less if most of them
+/* A *packed* tensor stores f32 elements without loss, in less space if nearly all of them
  * fit bf16 or are zero. That is true of the second and later components of a partial sum.
  *
  * A packed tensor consists of 32-bit words:

@@ -2,7 +2,7 @@
  * the workers and the members. docs/design/members.md explains the rules.
  *
  * 1. The candidates are the coordinator, and the servers that all workers can use.
- * 2. The server of a member that is leaving is left out, unless all members are leaving.
+ * 2. The server of a member that is leaving is left out, unless no candidate would remain.
  * 3. A member's server that has not been timed yet is left out until that member's worker has
  *    shown that their common link is not slow, because trying a slow server delays all workers.
  * 4. The slowest servers are left out if an exchange is clearly shorter without them. All servers

@@ -1,7 +1,7 @@
-"""All uses of PyTorch's private names, except those that differ between versions (see `compat`).
+"""Uses of PyTorch's private names, except those that differ between versions (see `compat`).
 
-Add each new name to _gradfold_startup/patches.py. gradfold checks the names in that table, so that
-a rename in PyTorch causes a clear error at the start.
+Add each new name to _gradfold_startup/patches.py. gradfold checks most names in that table, so
+that a rename in PyTorch causes a clear error or warning.
 """
 
 import functools

@@ -1,7 +1,7 @@
 """The methods of the backend that PyTorch calls.
 
-Each method only checks its arguments and queues the work for a thread, so that a collective can
-overlap with the script's computation.
+Each method checks its arguments and passes the call to `_work`, where an asynchronous collective
+overlaps with the script's computation.
 """
 
 import atexit
