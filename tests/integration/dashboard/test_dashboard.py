@@ -222,8 +222,8 @@ class Dashboard(unittest.TestCase):
             [
                 os.path.join(os.path.dirname(binary()), "gradfoldctl"),
                 "status",
-                "--admin",
-                "{}:{}".format(*self.server.admin),
+                "--server",
+                "{}:{}".format(*self.server.address),
             ],
             capture_output=True,
             text=True,
@@ -356,7 +356,8 @@ class Dashboard(unittest.TestCase):
                 self.until_text("mean", "[data-is=scalars]")
                 self.expect_clean_log()
                 other.stop()
-                self.until_text("cannot get '/v1/jobs' from '{}:{}'".format(*other.admin), "header")
+                stopped = "{}:{}".format(*other.address)
+                self.until_text(f"cannot get '/v1/jobs' from '{stopped}'", "header")
                 self.browser.run("location.hash = '#digits'")
                 self.until_text("running", ".state")
             finally:
