@@ -2,8 +2,8 @@
  * therefore depends only on the set of contributions, and not on their order, or on batches,
  * threads, instruction sets or retries.
  *
- * Adding. Each element's exact sum is kept in the cheapest of three forms, or *tiers*, that can
- * hold it. Gradients of similar size stay in tier 0, which costs little more than plain additions.
+ * Adding. The sums of a block are kept in one of three forms, or *tiers*, and are always exact.
+ * Gradients of similar size stay in tier 0, which costs little more than plain additions.
  *
  *   tier 0   hi         one double          as long as every addition to hi was exact
  *   tier 1   hi + lo    two doubles         lo collects the exact rounding errors of hi

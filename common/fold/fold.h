@@ -1,4 +1,4 @@
-/* A *fold* adds the contributions to one node, either exactly or in their order.
+/* A *fold* adds the contributions to one node, either exactly or with a rounding after each one.
  *
  * The functions compute only on memory that they are given, and know no jobs, sockets or threads.
  * Several threads may therefore fold different blocks of one node at once.

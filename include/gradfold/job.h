@@ -135,7 +135,7 @@ typedef struct gf_job {
     gf_durability durability;
     uint32_t retain_rounds;
     bool error_feedback;
-    uint64_t round_bytes; /* 0: the spec has none */
+    uint64_t round_bytes; /* 0: the job was created without round_bytes */
 } gf_job;
 
 GF_API void gf_job_free(gf_job *job); /* NULL is allowed */

@@ -1,6 +1,6 @@
 /* Spreads busy connections over the event loops, because one loop can encrypt, copy and check
- * only a limited number of bytes per second. It moves them later, because a new connection does
- * not show whether it will carry gradients.
+ * only a limited number of bytes per second. A connection moves only once it is busy, because a
+ * new connection does not show whether it will carry gradients.
  *
  * 1. A connection is *busy* as long as it carries MARK_BYTES within BUSY_MS. Bytes in shared
  *    memory count, but those of small requests do not.

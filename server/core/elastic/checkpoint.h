@@ -14,7 +14,7 @@
  *   2  the worker is lost      another worker lists its own state, and sends the missing blobs
  *   2  the server restarts     the pending list is lost, but its blobs stay until the next list
  *   4  memory is short         all pins are released, and their readers begin again
- *   4  pins keep too much      the oldest pins are released, and their readers begin again
+ *   4  pins hold many blobs    the oldest pins are released, and their readers begin again
  *   4  a blob cannot be read   the pull fails, and the next save of that blob uploads it again */
 #pragma once
 

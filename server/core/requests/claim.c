@@ -7,7 +7,7 @@
  *    core/elastic/saves.h tells it to hash, save or load a state, or to start the step.
  * 3. Within a step, core/elastic/scheduler.h assigns micro-batches until the mean is complete. A
  *    distant worker receives its share of the next step together with ORDER_DONE, which saves
- *    round trips. That is allowed only if 2. would have nothing to do for the next step.
+ *    round trips. That is allowed only if item 2 has nothing to do before the next step.
  * 4. If there is no order for the worker yet, its claim waits until its timeout. Any event that
  *    can change an order wakes the job, which then examines the waiting claims again.
  *

@@ -7,7 +7,7 @@ reduces a bucket of gradients, the bucket passes through these modules:
 
 1. `_backend` receives PyTorch's call, and `_work` queues it.
 2. `_collectives` describes the operation, and `_pieces` copies the tensor to the host.
-3. `_group` submits it to the C library, where client/collectives/engine.h continues the story.
+3. `_group` submits it to the C library, which runs it as client/collectives/engine.h describes.
 
 `_comm_hook` is used only for gradient compression.
 """
