@@ -44,7 +44,12 @@ class _Block:
 
 
 class MeanMemory:
-    """Has a block for each gradient. `pointers` lists them for the C library."""
+    """Has a block for each gradient.
+
+    Attributes:
+        pointers: The addresses of the blocks, for the C library.
+        copies: The current step's means that the program gets with other strides, by number.
+    """
 
     def __init__(self, arrays: Iterable[tuple[tuple[int, ...], Any]]):
         """Takes the shape and the NumPy dtype of each gradient."""
@@ -55,9 +60,11 @@ class MeanMemory:
         self._spares: list[_Block | None] = [None] * len(self._blocks)
         addresses = [ffi.cast("void *", block.memory.ctypes.data) for block in self._blocks]
         self.pointers: CData = ffi.new("void *[]", addresses)
+        self.copies: dict[int, Any] = {}
 
     def replace_held_blocks(self) -> None:
         """Afterwards the program holds none of the memory in `pointers`."""
+        self.copies.clear()
         for number, block in enumerate(self._blocks):
             if not block.is_held():
                 continue
