@@ -2,7 +2,8 @@
  *
  * - A worker computes its first micro-batch twice, which must not change the state. Different
  *   gradients cause only a message, because many GPU kernels are not deterministic. With local
- *   steps, the comparison in elastic/comparison.h replaces this slow repetition.
+ *   steps, the comparison in elastic/comparison.h replaces this slow repetition. A program that
+ *   makes its own trial can also turn the repetition off.
  * - A worker undoes its second update and repeats it. Both must change the state in the same
  *   way. The first update is unsuitable, because optimizers create their arrays in it. It is
  *   checked only if the worker has loaded a checkpoint, and would otherwise push from an
@@ -18,6 +19,9 @@
 
 void determinism_init(gf_loop *loop);
 void determinism_free(struct determinism_check *check);
+
+/* For a loop that has failed. Returns the sentence of gf_loop_abandon_new_job(). */
+const char *determinism_abandon_new_job(gf_loop *loop);
 
 /* Call it before the program gets a step. */
 bool determinism_begin_step(gf_loop *loop);
