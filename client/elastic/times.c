@@ -58,6 +58,11 @@ void stopwatch_switch(struct stopwatch *watch, enum step_phase next)
     watch->phase = next;
 }
 
+void stopwatch_discard(struct stopwatch *watch)
+{
+    watch->since_us = clock_now_us();
+}
+
 uint64_t stopwatch_read(struct stopwatch *watch, enum step_phase phase)
 {
     stopwatch_charge(watch, watch->phase, UINT64_MAX);

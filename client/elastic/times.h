@@ -49,6 +49,9 @@ void stopwatch_switch(struct stopwatch *watch, enum step_phase next);
 /* Counts the time from the last switch until end_us, or at most until now, for `phase`. */
 void stopwatch_charge(struct stopwatch *watch, enum step_phase phase, uint64_t end_us);
 
+/* Counts the time since the last switch, charge or read for no phase. */
+void stopwatch_discard(struct stopwatch *watch);
+
 /* The time that the current step has spent in a phase until now. */
 uint64_t stopwatch_read(struct stopwatch *watch, enum step_phase phase);
 
