@@ -124,6 +124,9 @@ static void trainer_log(void *context, bool is_warning, const char *line)
 {
     const struct trainer *trainer = context;
     tell("worker %u %s: %s", trainer->process->number, is_warning ? "warns" : "says", line);
+    if (strstr(line, "has repeated micro-batch") != NULL) /* all gradients are reproducible */
+        broken("false warning: the periodic check of worker %u has found a difference",
+               trainer->process->number);
 }
 
 static bool are_zeros(const float *means)
