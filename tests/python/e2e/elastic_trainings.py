@@ -126,11 +126,6 @@ class _Average(transformers.TrainerCallback):
         self.average.lerp_(self.weight.detach(), 0.1)
 
 
-class _Unfreeze(transformers.TrainerCallback):
-    def on_step_end(self, *_, model, **__):
-        model.requires_grad_(True)
-
-
 class _Gradients(transformers.TrainerCallback):
     def on_pre_optimizer_step(self, *_, model, **__):
         torch.nn.utils.clip_grad_value_(model.parameters(), 1)
@@ -208,11 +203,6 @@ def _add_foreign_weight(trainer):
     trainer.optimizer = torch.optim.SGD([*weights, torch.nn.Parameter(torch.ones(3))], 0.1)
 
 
-def _use_sparse_adam(trainer):
-    weights = [weight for weight in trainer.model.parameters() if weight.requires_grad]
-    trainer.optimizer = torch.optim.SparseAdam(weights)
-
-
 def _train_only_some(trainer):
     weights = [weight for weight in trainer.model.parameters() if weight.requires_grad]
     trainer.optimizer = torch.optim.AdamW(weights[:6], 5e-3)
@@ -237,13 +227,11 @@ FLAWS = {
     "a different loss": _double_the_loss,
     "InstanceNorm": _add_instance_norm,
     "a moving average": lambda trainer: trainer.add_callback(_Average(trainer.model)),
-    "unfreezing": lambda trainer: trainer.add_callback(_Unfreeze()),
     "a weight of the loss": _add_foreign_weight,
     "a callback for gradients": lambda trainer: trainer.add_callback(_Gradients()),
     "a callback for chosen steps": lambda trainer: trainer.add_callback(_AtChosenSteps()),
     "a request before an event": lambda trainer: trainer.add_callback(_SavesAndLogs(trainer)),
     "a request after a copy": _copy_control_before_a_request,
-    "SparseAdam": _use_sparse_adam,
     "a callback for the rate": lambda trainer: trainer.add_callback(_Rate()),
 }
 

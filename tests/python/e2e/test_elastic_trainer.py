@@ -2,7 +2,6 @@
 
 import multiprocessing
 import os
-import re
 import signal
 
 import numpy as np
@@ -174,18 +173,11 @@ def test_a_worker_that_differs_is_refused_and_the_difference_is_named(training, 
 @pytest.mark.parametrize(
     "options, text",
     [
-        ({"flaw": "a counter"}, "computed twice with the same seeds"),
-        ({"flaw": "InstanceNorm"}, "each batch changes 'trainer.model.statistics.running_mean'"),
-        (
-            {"flaw": "a moving average"},
-            "its steps change 'trainer.callback_handler.callbacks.*aver",
-        ),
-        ({"flaw": "SparseAdam"}, "SparseAdam needs sparse gradients"),
-        ({"flaw": "unfreezing"}, "which weights are trained"),
-        ({"flaw": "a weight of the loss"}, "weights that are not in the model"),
+        ({"flaw": "a moving average"}, "its steps change 'trainer.callback_handler.callbacks."),
         ({"auto_find_batch_size": True}, "auto_find_batch_size"),
     ],
-    ids=lambda value: str(*value.values()) if isinstance(value, dict) else "",
+    ids=["an array in a callback", "an argument"],
 )
-def test_what_cannot_be_right_is_refused(training, name, options, text):
-    assert re.search(text, training(name, **options).start("A").refusal("A"))
+def test_what_only_a_trainer_can_get_wrong_is_refused(training, name, options, text):
+    """tests/python/training has the rules that Steps shares."""
+    assert text in training(name, **options).start("A").refusal("A")

@@ -19,8 +19,9 @@ from typing import Any
 import torch
 
 from _gradfold_startup import patches
-from gradfold._torch_utils import batch_norm
 from gradfold._trainer import checks
+from gradfold._training import batch_norm
+from gradfold._training.weights import TrainedWeights
 
 _LOSSES_BY_TOKEN = ("cispo", "dapo", "vespo")
 _LOSSES_BY_ROW = ("dr_grpo", "grpo", "luspo", "sapo", None)  # RLOO has no loss_type
@@ -62,9 +63,9 @@ class Microbatches:
         batch_norm: The model's running statistics.
     """
 
-    def __init__(self, trainer: Any, count: int | None) -> None:
+    def __init__(self, trainer: Any, weights: TrainedWeights, count: int | None) -> None:
         args = trainer.args
-        self._trainer = trainer
+        self._trainer, self._weights = trainer, weights
         self._generation: int = getattr(args, "steps_per_generation", None) or 1  # in batches
         self._unit = self._generation  # in batches
         is_by_token = getattr(args, "loss_type", None) in _LOSSES_BY_TOKEN
@@ -139,13 +140,8 @@ class Microbatches:
         tokens = float(getattr(trainer, patches.TRL_GENERATED)[0]["num_items_in_batch"])
         # The constant keeps the sum within the range of float16.
         self._weight = tokens / (args.generation_batch_size * (args.max_completion_length or 1))
-        self._scale_gradients(self._weight)  # a weighted micro-batch has only this one part
+        self._weights.scale_gradients(self._weight)  # a weighted micro-batch has only this one part
         return loss.mul(self._weight)
-
-    def _scale_gradients(self, factor: float) -> None:
-        for weight in self._trainer.model.parameters():
-            if weight.grad is not None:
-                weight.grad.mul_(factor)
 
     def take_statistics(self, index: int | None = None) -> dict[str, Any]:
         """Returns what a micro-batch pushes besides gradients. Without an index: the `like`."""
@@ -159,6 +155,6 @@ class Microbatches:
         """Applies the summed statistics to the model and its gradients. Returns the step's loss."""
         self.batch_norm.end_step(statistics["batch_norm"])
         if weight := float(statistics.get("weight", 0)):
-            self._scale_gradients(1 / weight)
+            self._weights.scale_gradients(1 / weight)
             return loss / weight
         return loss

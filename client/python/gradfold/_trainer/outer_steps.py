@@ -17,9 +17,9 @@ import torch
 from transformers import TrainerCallback
 from transformers.trainer_utils import has_length
 
-from gradfold._elastic import outer_step_limits
-from gradfold._torch_utils import batch_norm
-from gradfold._trainer import checks, microbatches, settings
+from gradfold._elastic import outer_step_limits, torch_state
+from gradfold._trainer import checks, microbatches
+from gradfold._training import batch_norm
 from gradfold.local_steps import LocalSteps
 
 _USUAL_REPLICAS = 4
@@ -99,7 +99,9 @@ class OuterSteps:
         self.replicas = replicas or _USUAL_REPLICAS
         for objection in _objections(trainer, self.replicas, first_batches, non_finite):
             raise _refusal(objection)
-        self.local_steps = LocalSteps(settings.unwrapped(trainer.optimizer), trainer.lr_scheduler)
+        self.local_steps = LocalSteps(
+            torch_state.unwrapped(trainer.optimizer), trainer.lr_scheduler
+        )
         self.grad_norm: float | None = None
         loader = trainer.callback_handler.train_dataloader
         self._epoch_batches: float = len(loader) if has_length(loader) else math.inf

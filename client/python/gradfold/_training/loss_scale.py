@@ -1,13 +1,13 @@
-"""The GradScaler of a script with `Steps`, wherever its libraries keep it."""
+"""The GradScaler of a script, wherever its libraries keep it."""
 
 import contextlib
 import sys
-from typing import Any
+from collections.abc import Sequence
 
 import torch
 
 from _gradfold_startup import patches
-from gradfold._torch_utils import data
+from gradfold._training import data
 
 _FABRIC_MODULES = ("lightning.fabric.wrappers", "lightning_fabric.wrappers")
 
@@ -31,20 +31,22 @@ class LossScale:
 
     Attributes:
         hidden_scalers: Those that are no parts themselves, and must be added to the state.
-        is_enabled: The script scales its loss.
     """
 
-    def __init__(self, parts: list[Any], device: torch.device) -> None:
-        held = [pair for part in parts for pair in data.held_objects([part], torch.amp.GradScaler)]
-        scalers = list(dict.fromkeys(scaler for _, scaler in held))
+    def __init__(self, parts: Sequence[object], device: torch.device) -> None:
+        held = [own for part in parts for own in data.held_objects([part], torch.amp.GradScaler)]
+        scalers = list(dict.fromkeys(held))
         listed = {id(part) for part in parts}
         self.hidden_scalers = [scaler for scaler in scalers if id(scaler) not in listed]
         self._enabled = [scaler for scaler in scalers if scaler.is_enabled()]
-        self.is_enabled = bool(self._enabled)
         for scaler in scalers:  # a scaler starts at its first loss, but a worker may get no batch
             scaler.scale(torch.zeros((), device=device))
         self._is_checked = False
-        self._before_update: dict[str, Any] | None = None  # the scaler's state, for the check
+        self._before_update: dict[str, float] | None = None  # the scaler's state, for the check
+
+    def non_finite(self, given: str | None) -> str | None:
+        """Returns the loop's option. A GradScaler must see the overflows, to skip those steps."""
+        return "propagate" if self._enabled else given
 
     def backward(self, loss: torch.Tensor, divisor: int) -> None:
         if len(self._enabled) > 1:

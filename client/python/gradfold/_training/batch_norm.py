@@ -6,9 +6,11 @@ workers can then chain the changes in the order of the batches. `num_batches_tra
 often a batch has called a layer in training mode, which may differ from batch to batch.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 import torch
+
+from gradfold._training.trials import Trial
 
 _LAYERS = (torch.nn.BatchNorm1d, torch.nn.BatchNorm2d, torch.nn.BatchNorm3d, torch.nn.SyncBatchNorm)
 _BUFFERS = ("running_mean", "running_var", "num_batches_tracked")
@@ -90,7 +92,7 @@ class Statistics:
         if self.buffers:
             self._write(self._start + self._chain(change for change in sums if change is not None))
 
-    def find_unchainable_layer(self, compute_batch: Callable[[], object]) -> str | None:
+    def find_unchainable_layer(self) -> Trial[str | None]:
         """Compares two real batches with their chained changes, and undoes all since the start.
 
         Returns:
@@ -98,9 +100,9 @@ class Statistics:
         """
         if not self.take_change().any():
             return None
-        compute_batch()
+        yield 0
         chained = self._start + self._chain([self._read() - self._start] * 2)
-        compute_batch()
+        yield 0
         real = self._read()
         self._write(self._start)
         for name, *parts in zip(self._layers, *map(self._by_layer, (self._start, chained, real))):
