@@ -1,0 +1,461 @@
+"""Small training scripts, and what `Steps` and the Trainer must do with each.
+
+A *situation* changes an ordinary script. test_situations.py runs each in both loops: without
+gradfold, with one worker, and with a worker that leaves and a successor in a new process.
+"""
+
+import copy
+import dataclasses
+import os
+import types
+from collections.abc import Callable
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import nn
+from torch.nn.utils import prune
+
+BATCH, ACCUMULATION = 4, 4
+RATE = 0.02
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first, self.norm = nn.Conv2d(3, 4, 3), nn.Identity()
+        self.second, self.head = nn.Conv2d(4, 4, 3, bias=False), nn.Linear(16, 3)
+        self.extra_loss = lambda hidden: 0
+
+    def forward(self, images, labels):
+        hidden = self.second(self.norm(self.first(images).tanh())).flatten(1)
+        loss = nn.functional.cross_entropy(self.head(hidden), labels)
+        return {"loss": loss + self.extra_loss(hidden)}
+
+
+def _fused_adam(weights):
+    """The Trainer's default."""
+    return torch.optim.AdamW(weights, RATE, fused=True)
+
+
+@dataclasses.dataclass
+class Script:
+    """One step is one epoch. `is_successor` is True for the worker that continues the job."""
+
+    is_successor: bool
+    model: Net
+    rows: object
+    optimizer: Callable = _fused_adam
+    before_step: Callable[[int], object] = lambda step: None
+    after_update: Callable[[int], object] = lambda step: None
+    drops: Callable[[dict], bool] = lambda batch: False
+    state: dict = dataclasses.field(default_factory=dict)  # only Steps has such an argument
+    loader_processes: int = 0
+
+
+def new_script(is_successor):
+    torch.manual_seed(0)
+    images = torch.randn(BATCH * ACCUMULATION, 3, 6, 6)
+    labels = images.mean((2, 3)).argmax(1)
+    rows = [{"images": image, "labels": label} for image, label in zip(images, labels)]
+    return Script(is_successor, Net(), rows)
+
+
+# -- The table -------------------------------------------------------------------------------------
+
+
+class Outcome(NamedTuple):
+    kind: str
+    pattern: str = ""  # of the error or the warning
+
+
+RIGHT = Outcome("right")  # the plain script's model, the same bits after a restart, and no warning
+SAME_BITS = Outcome("same bits")  # as RIGHT, for a script with random numbers
+
+
+def refused(pattern):
+    return Outcome("refused", pattern)
+
+
+def warned(pattern):
+    return Outcome("warned", pattern)
+
+
+SITUATIONS = {}  # by name: the function, and the outcome for each loop
+
+
+def situation(outcome, trainer=None):
+    """`trainer` is the Trainer's outcome, if docs/script-rules.md says that it differs."""
+
+    def register(change):
+        SITUATIONS[change.__name__] = change, {"steps": outcome, "trainer": trainer or outcome}
+        return change
+
+    return register
+
+
+def _teach_with(model, teacher):
+    model.extra_loss = lambda hidden: (hidden @ (model.head.weight - teacher()).T).square().mean()
+
+
+# -- Sound scripts ---------------------------------------------------------------------------------
+
+
+@situation(RIGHT)
+def nothing_unusual(script):
+    pass
+
+
+@situation(RIGHT)
+def channels_last(script):
+    script.model.to(memory_format=torch.channels_last)
+
+
+@situation(RIGHT)
+def weight_stored_by_columns(script):
+    head = script.model.head
+    head.weight = nn.Parameter(head.weight.detach().T.contiguous().T)
+
+
+@situation(RIGHT)
+def complex_weights(script):
+    model = script.model
+    model.filter = nn.Parameter(torch.randn(3, 9, dtype=torch.complex64).T.contiguous().T)
+    model.extra_loss = lambda hidden: (torch.fft.rfft(hidden) @ model.filter.T).abs().mean() / 10
+    script.optimizer = lambda weights: torch.optim.AdamW(weights, RATE)
+
+
+@situation(RIGHT)
+def batch_norm(script):
+    script.model.norm = nn.BatchNorm2d(4)
+
+
+@situation(RIGHT)
+def frozen_layer(script):
+    script.model.first.requires_grad_(False)
+
+
+@situation(RIGHT)
+def pruned_layer(script):
+    prune.l1_unstructured(script.model.head, "weight", 0.3)
+
+
+@situation(RIGHT)
+def activations_kept_for_a_plot(script):
+    def keep(hidden):
+        script.model.activations = hidden.detach()
+        return 0
+
+    script.model.extra_loss = keep
+
+
+@situation(RIGHT)
+def cache_derived_in_each_batch(script):
+    model = script.model
+    model.normalized = nn.functional.normalize(model.head.weight.detach())
+
+    def with_cache(hidden):
+        model.normalized = nn.functional.normalize(model.head.weight.detach())
+        return (hidden @ model.normalized.T).square().mean()
+
+    model.extra_loss = with_cache
+
+
+class _Described(nn.Identity):
+    """Saves a description, as a quantized layer does."""
+
+    def __init__(self):
+        super().__init__()
+        self.description = {"bits": 4, "levels": torch.arange(16.0)}
+
+    def get_extra_state(self):
+        return self.description
+
+    def set_extra_state(self, description):
+        self.description = description
+
+
+@situation(RIGHT)
+def constant_extra_state(script):
+    script.model.norm = _Described()
+
+
+@situation(RIGHT)
+def state_dict_with_copies(script):
+    def save_copies(module, entries, prefix, _):
+        entries[f"{prefix}weight"] = module.weight.detach().clone()
+        entries[f"{prefix}offset"] = entries.pop(f"{prefix}bias").detach()
+
+    script.model.head.register_state_dict_post_hook(save_copies)
+
+
+@situation(RIGHT)
+def configuration_with_a_local_folder(script):
+    folder = "/mnt/base" if script.is_successor else "./models/base"
+    names = {"model_name": "encoder" if script.is_successor else "models/encoder"}
+    values = {"encoder": {"_name_or_path": folder, "parts": [{"source": folder}]}, **names}
+    script.model.config = types.SimpleNamespace(to_dict=lambda: values)
+
+
+class _RowsWithNoise(torch.utils.data.Dataset):
+    """Replaces its generator at its first call in each process, as AlbumentationsX does."""
+
+    def __init__(self, rows):
+        self._rows, self._generator, self._process = rows, np.random.default_rng(0), os.getpid()
+
+    def __len__(self):
+        return len(self._rows)
+
+    def __getitem__(self, number):
+        if self._process != os.getpid():
+            self._generator = np.random.default_rng(torch.initial_seed())
+            self._process = os.getpid()
+        row = self._rows[number]
+        return row | {"images": row["images"] + self._generator.random()}
+
+
+@situation(SAME_BITS)
+def transform_replaces_its_generator(script):
+    script.rows, script.loader_processes = _RowsWithNoise(script.rows), 1
+
+
+# -- Scripts that only one of the loops can share --------------------------------------------------
+
+
+@situation(RIGHT, trainer=refused("changes during the training which weights are trained"))
+def layer_frozen_in_the_first_steps(script):
+    script.before_step = lambda step: script.model.first.requires_grad_(step >= 2)
+
+
+@situation(RIGHT, trainer=refused("its steps change 'trainer.model.teacher.weight'"))
+def teacher_in_the_state(script):
+    model = script.model
+    model.teacher = script.state["teacher"] = copy.deepcopy(model.head).requires_grad_(False)
+    _teach_with(model, lambda: model.teacher.weight)
+    script.after_update = lambda _: model.teacher.weight.lerp_(model.head.weight.detach(), 0.1)
+
+
+@situation(RIGHT, trainer=refused("its steps change 'trainer.model.teacher'"))
+def buffer_that_the_update_changes(script):
+    model = script.model
+    model.register_buffer("teacher", model.head.weight.detach().clone())
+    _teach_with(model, lambda: model.teacher)
+    script.after_update = lambda _: model.teacher.lerp_(model.head.weight.detach(), 0.1)
+
+
+@situation(RIGHT, trainer=refused("its steps change 'trainer.model.mask'"))
+def array_set_from_the_step_number(script):
+    model = script.model
+    model.mask = torch.zeros(16)
+    model.extra_loss = lambda hidden: (hidden * model.mask).square().mean()
+    script.before_step = lambda step: model.mask.copy_(torch.arange(16) < 4 * (step // 3))
+
+
+@situation(RIGHT, trainer=refused("its steps change 'trainer.model.predictions'"))
+def predictions_left_in_the_model(script):
+    def evaluate(_):
+        script.model.predictions = script.model.head(torch.ones(2, 16)).detach()
+
+    script.after_update = evaluate
+
+
+@situation(RIGHT, trainer=refused("started with different weights"))
+def successor_draws_other_trained_weights(script):
+    if script.is_successor:
+        for layer in script.model.first, script.model.second:
+            layer.reset_parameters()
+
+
+@situation(refused("a batch changes 'model.head.bias'"), trainer=RIGHT)
+def layer_initializes_itself_from_the_data(script):
+    model = script.model
+    model.register_buffer("is_initialized", torch.tensor(False))
+
+    def center(head, inputs):
+        if not model.is_initialized:
+            head.bias.data.copy_(-(inputs[0].detach() @ head.weight.data.T).mean(0))
+            model.is_initialized.fill_(True)
+
+    model.head.register_forward_pre_hook(center)
+
+
+@situation(RIGHT, trainer=warned("a batch of step 0 has left no gradient"))
+def batch_dropped_without_a_gradient(script):
+    dropped = script.rows[BATCH]["images"]
+    script.drops = lambda batch: torch.equal(batch["images"][0], dropped)
+
+
+# -- Workers that differ ---------------------------------------------------------------------------
+
+
+@situation(refused("different frozen weights in 'model.first.weight'"))
+def successor_has_other_frozen_weights(script):
+    script.model.first.requires_grad_(False)
+    if script.is_successor:
+        script.model.first.reset_parameters()
+
+
+@situation(refused("floating-point numbers of the first step differ"))
+def successor_scales_its_images_differently(script):
+    if script.is_successor:
+        script.rows = [row | {"images": row["images"] * 0.5 + 0.5} for row in script.rows]
+
+
+# -- Batches that depend on earlier batches --------------------------------------------------------
+
+
+@situation(refused("computed twice with the same seeds"))
+def counter_in_the_forward_pass(script):
+    calls = iter(range(1, 10**6))
+    script.model.extra_loss = lambda hidden: next(calls) / 50 * hidden.square().mean()
+
+
+@situation(refused("computed twice with the same seeds"))
+def center_in_an_unsaved_buffer(script):
+    model = script.model
+    model.register_buffer("center", torch.zeros(16), persistent=False)
+
+    def centered(hidden):
+        loss = (hidden - model.center).square().mean()
+        model.center = model.center.lerp(hidden.detach().mean(0), 0.1)
+        return loss
+
+    model.extra_loss = centered
+
+
+def _remember_batches(script, is_used):
+    """A mean over the memory does not change if one batch is only repeated."""
+    memory = []
+
+    def with_memory(hidden):
+        memory.append(hidden.detach())
+        del memory[:-6]
+        return (hidden @ torch.cat(memory).T).square().mean() if is_used() else 0
+
+    script.model.extra_loss = with_memory
+
+
+@situation(refused("computed twice with the same seeds"))
+def loss_with_a_memory_bank(script):
+    _remember_batches(script, lambda: True)
+
+
+@situation(warned("micro-batch . of step 8"))
+def queue_used_from_a_later_step(script):
+    steps = []
+    script.before_step = steps.append
+    _remember_batches(script, lambda: steps and steps[-1] >= 7)
+
+
+@situation(refused("a batch changes '(trainer.)?model.norm.running_mean'"))
+def instance_norm_with_statistics(script):
+    script.model.norm = nn.InstanceNorm2d(4, track_running_stats=True)
+
+
+@situation(refused("a batch changes '(trainer.)?model.calls'"))
+def saved_counter_of_calls(script):
+    script.model.register_buffer("calls", torch.tensor(0))
+    script.model.extra_loss = lambda _: 0 * script.model.calls.add_(1)
+
+
+class _BatchNormWithOwnRate(nn.BatchNorm2d):
+    def forward(self, inputs):
+        self.num_batches_tracked += 1
+        buffers = self.running_mean, self.running_var
+        return nn.functional.batch_norm(inputs, *buffers, self.weight, self.bias, True, 0.6)
+
+
+@situation(refused("statistics of '(trainer.)?model.norm' do not follow from its momentum"))
+def batch_norm_with_its_own_rate(script):
+    script.model.norm = _BatchNormWithOwnRate(4)
+
+
+class _Calibrating(nn.Module):
+    """Measures the range of its inputs, and saves it under its weight's name, as in Brevitas."""
+
+    def __init__(self):
+        super().__init__()
+        self.scale, self.calls = nn.Parameter(torch.ones(())), 0
+        self.register_buffer("seen", torch.zeros(()), persistent=False)
+
+    def forward(self, inputs):
+        self.calls += 1
+        self.seen.lerp_(inputs.detach().abs().max() / 2, 0.1)
+        return inputs + 0 * self.scale
+
+    def _save_to_state_dict(self, entries, prefix, keep_vars):
+        if self.calls > 0:
+            entries[f"{prefix}scale"] = self.seen
+
+
+@situation(warned("the entry 'norm.scale' of the model's state_dict.. changes"))
+def layer_saves_its_calibration(script):
+    script.model.norm = _Calibrating()
+
+
+@situation(warned("the entry 'norm._extra_state' of the model's state_dict.. changes"))
+def changing_extra_state(script):
+    script.model.norm = norm = _Described()
+    script.after_update = lambda step: norm.description.update(bits=step)
+
+
+# -- Updates that change something outside of the state --------------------------------------------
+
+
+def _average_in_a_tensor(script):
+    model = script.model
+    model.teacher = model.head.weight.detach().clone()
+    _teach_with(model, lambda: model.teacher)
+    return lambda _: model.teacher.lerp_(model.head.weight.detach(), 0.1)
+
+
+@situation(refused("its steps change '(trainer.)?model.teacher'"))
+def average_updated_after_each_step(script):
+    script.after_update = _average_in_a_tensor(script)
+
+
+@situation(refused("its steps change '(trainer.)?model.teacher'"))
+def average_updated_before_each_step(script):
+    script.before_step = _average_in_a_tensor(script)
+
+
+@situation(refused("its steps change '(trainer.)?model.teacher'"))
+def average_updated_in_every_sixth_step(script):
+    update = _average_in_a_tensor(script)
+    script.after_update = lambda step: step % 6 == 5 and update(step)
+
+
+@situation(refused("its steps change '(trainer.)?model.average.weight'"))
+def frozen_average_that_no_batch_reads(script):
+    model = script.model
+    model.average = copy.deepcopy(model.head).requires_grad_(False)
+    script.after_update = lambda _: model.average.weight.lerp_(model.head.weight.detach(), 0.1)
+
+
+# -- Weights and optimizers ------------------------------------------------------------------------
+
+
+@situation(refused("changes during the training which weights are trained"))
+def layer_unfrozen_later(script):
+    script.model.first.requires_grad_(False)
+    script.after_update = lambda step: script.model.first.requires_grad_(step >= 1)
+
+
+@situation(refused("optimizer has weights that are not in the model"))
+def temperature_outside_of_the_model(script):
+    temperature = nn.Parameter(torch.ones(()))
+    script.model.extra_loss = lambda hidden: (temperature * hidden).square().mean()
+    script.optimizer = lambda weights: _fused_adam([*weights, temperature])
+
+
+@situation(refused("SparseAdam needs sparse gradients"))
+def sparse_adam(script):
+    script.optimizer = torch.optim.SparseAdam
+
+
+@situation(refused("Opacus clips the gradient of each sample"))
+def opacus(script):
+    from opacus.optimizers import DPOptimizer
+
+    options = {"noise_multiplier": 0.0, "max_grad_norm": 1.0, "expected_batch_size": BATCH}
+    script.optimizer = lambda weights: DPOptimizer(torch.optim.SGD(weights, RATE), **options)
