@@ -50,6 +50,7 @@ nav:
       - pytorch.md
       - recipes.md
       - trainer.md
+      - script-rules.md
       - one-machine.md
       - machines.md
       - slow-links.md
