@@ -161,6 +161,29 @@ def cache_derived_in_each_batch(script):
     model.extra_loss = with_cache
 
 
+@situation(RIGHT)
+def cache_that_each_batch_resets_after_an_evaluation(script):
+    """As the dynamic rotary embeddings of transformers do."""
+    model = script.model
+    model.table, model.is_extended = torch.arange(16.0).cos(), False
+
+    def with_table(hidden):
+        if model.is_extended:
+            model.table, model.is_extended = torch.arange(16.0).cos(), False
+        return (hidden * model.table).square().mean()
+
+    def evaluate(step):
+        if step == 3:
+            model.table, model.is_extended = model.table / 2, True
+
+    model.extra_loss, script.after_update = with_table, evaluate
+
+
+@situation(RIGHT)
+def lazy_module_that_is_never_called(script):
+    script.model.unregistered = [nn.LazyLinear(3)]
+
+
 class _Described(nn.Identity):
     """Saves a description, as a quantized layer does."""
 
@@ -257,6 +280,31 @@ def predictions_left_in_the_model(script):
         script.model.predictions = script.model.head(torch.ones(2, 16)).detach()
 
     script.after_update = evaluate
+
+
+@situation(RIGHT, trainer=refused("its steps change 'trainer.model.predictions'"))
+def expanded_predictions_left_in_the_model(script):
+    def evaluate(_):
+        script.model.predictions = script.model.head.bias.detach().clone().expand(2, 3)
+
+    script.after_update = evaluate
+
+
+@situation(RIGHT, trainer=refused("its steps change 'trainer.model.table'"))
+def cache_that_an_evaluation_extends(script):
+    model = script.model
+    model.table = torch.cat([torch.arange(16.0).cos(), torch.zeros(16)])
+    model.extra_loss = lambda hidden: (hidden * model.table[:16]).square().mean()
+    script.after_update = lambda step: step == 3 and model.table.copy_(torch.arange(32.0).cos())
+
+
+@situation(RIGHT, trainer=refused("its steps change 'trainer.model.teacher'"))
+def view_of_a_numpy_array_in_the_state(script):
+    model = script.model
+    script.state["teacher"] = model.head.weight.detach().numpy().copy()
+    model.teacher = torch.from_numpy(script.state["teacher"])
+    _teach_with(model, lambda: model.teacher)
+    script.after_update = lambda _: model.teacher.lerp_(model.head.weight.detach(), 0.1)
 
 
 @situation(RIGHT, trainer=refused("started with different weights"))

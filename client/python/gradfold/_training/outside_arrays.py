@@ -13,6 +13,7 @@ import contextlib
 import math
 from collections.abc import Iterable, Iterator
 
+import numpy as np
 import torch
 from torch.nn.utils.prune import BasePruningMethod
 from torch.nn.utils.spectral_norm import SpectralNorm
@@ -27,6 +28,7 @@ from gradfold._training.trials import Result, Trial
 # What a trial puts into an array. A NaN spreads through arithmetic, but a comparison swallows it.
 _WRONG_VALUES = (math.nan, 1e4, -1e4)
 _CHECKS_BETWEEN_TRIALS_MAX = 16  # a trial computes four batches
+_COPIED_ELEMENTS_MAX = 1 << 24  # of all arrays together, on the host
 
 _Samples = dict[Path, Sample | None]
 
@@ -53,21 +55,40 @@ def _is_derived_by_pytorch(owner: object, name: Key) -> bool:
 
 
 def _memory_of(value: object) -> int | None:
-    """Returns a number that a tensor shares with its views."""
+    """Returns a number that an array shares with the tensors that are views of it."""
+    if isinstance(value, np.ndarray):
+        return int(value.ctypes.data)
     return value.untyped_storage().data_ptr() if is_plain_tensor(value) else None
 
 
+def _elements_of(array: object) -> torch.Tensor:
+    """Returns a view that can be written, with each element of an expanded array only once."""
+    tensor = torch.as_tensor(array).data
+    shape = [
+        size if stride else min(size, 1) for size, stride in zip(tensor.shape, tensor.stride())
+    ]
+    return tensor.as_strided(shape, tensor.stride())
+
+
+def _copy_of(array: object) -> torch.Tensor:
+    if isinstance(array, np.ndarray):  # it may be read-only, or have negative strides
+        return torch.from_numpy(array.astype(np.float64))
+    return _elements_of(array).to("cpu", copy=True)
+
+
 @contextlib.contextmanager
-def _filled(arrays: Iterable[object], value: float) -> Iterator[None]:
-    tensors = [torch.as_tensor(array).data for array in arrays]
-    copies = [tensor.to("cpu", copy=True) for tensor in tensors]
+def _filled(array: object, first: torch.Tensor | None, value: float) -> Iterator[None]:
+    """Puts the value into the elements that differ from `first`, or into all."""
+    tensor = _elements_of(array)
+    usual = tensor.to("cpu", copy=True)
     try:
-        for tensor in tensors:
+        if first is not None and first.shape == usual.shape:
+            tensor.copy_(usual.masked_fill(usual != first, value))
+        else:
             tensor.fill_(value)
         yield
     finally:
-        for tensor, copy in zip(tensors, copies):
-            tensor.copy_(copy)
+        tensor.copy_(usual)
 
 
 class OutsideArrays:
@@ -79,6 +100,7 @@ class OutsideArrays:
         self._scratch: set[Path] = set()  # attributes that each batch writes anew
         self._suspects: list[Path] = []  # arrays that have changed, and wait for their trial
         self._derived: set[Path] = set()  # arrays that have passed a trial
+        self._first_values: dict[Path, torch.Tensor] = {}  # what a worker that joins would have
         self._checks = 0
         self._next_trial = 0  # the check at which the derived arrays are tried again
 
@@ -123,6 +145,15 @@ class OutsideArrays:
             if not is_kept and path not in saved:
                 self._scratch.add(_attribute_of(path))
         self._find_unsaved(saved)
+        self._copy_first_values()
+
+    def _copy_first_values(self) -> None:
+        room = _COPIED_ELEMENTS_MAX
+        for path in self._unsaved:
+            sample = self._samples[path]
+            if sample is not None and math.prod(sample.shape) <= room:
+                room -= math.prod(sample.shape)
+                self._first_values[path] = _copy_of(self._script.follow(path))
 
     def _find_unsaved(self, saved: set[Path]) -> None:
         unsaved = (path for path in self._samples if path not in saved)
@@ -199,6 +230,9 @@ class OutsideArrays:
         That a batch writes an array proves nothing, because it may update a moving average. So the
         batch also begins with wrong values in the arrays, as on a worker that has just joined. It
         must give its usual result, and leave the usual values in the arrays.
+
+        Elements that still have their first values stay, because that worker has them too. They may
+        be a cache of rotary embeddings, which an evaluation on longer texts has extended.
         """
         follow, rounding = self._script.follow, self._script.rounding
         usual_result, usual_samples = yield from self._try_batch(paths)
@@ -207,7 +241,10 @@ class OutsideArrays:
             if not paths:
                 return None
             try:
-                with _filled(map(follow, paths), value):
+                with contextlib.ExitStack() as stack:
+                    for path in paths:
+                        first = self._first_values.get(path)
+                        stack.enter_context(_filled(follow(path), first, value))
                     wrong_samples = self._sample(paths)
                     result, samples = yield from self._try_batch(paths)
             except Exception:  # the script has noticed the value, or an array is read-only
