@@ -214,7 +214,7 @@ def state_dict_with_copies(script):
 
 @situation(RIGHT)
 def configuration_with_a_local_folder(script):
-    folder = "/mnt/base" if script.is_successor else "./models/base"
+    folder = "/srv/base" if script.is_successor else "./models/base"
     names = {"model_name": "encoder" if script.is_successor else "models/encoder"}
     values = {"encoder": {"_name_or_path": folder, "parts": [{"source": folder}]}, **names}
     script.model.config = types.SimpleNamespace(to_dict=lambda: values)

@@ -28,7 +28,7 @@ def is_plain_tensor(value: object) -> TypeGuard[torch.Tensor]:
     """False for tensors without elements in ordinary memory, such as torchao's subclasses."""
     if not isinstance(value, torch.Tensor) or type(value.data) is not torch.Tensor:
         return False
-    if isinstance(value, torch.nn.parameter.UninitializedTensorMixin):  # of a lazy module
+    if torch.nn.parameter.is_lazy(value):
         return False
     is_dense = value.layout == torch.strided and not value.is_nested
     return is_dense and not (value.is_meta or value.is_quantized)
