@@ -75,6 +75,24 @@ static void make_promise(struct plan_job *job, struct random *r)
         job->values = random_one_in(r, 2) ? VALUES_SAME_SCALE : VALUES_SPREAD_24;
 }
 
+/* With so few workers, only a large node of 64 bits lets a quorum reserve less than all pushes. The
+ * job then needs a new admission for its first push that is not final. */
+static void make_quorum_fold_early(struct plan_job *job, struct random *r)
+{
+    const size_t last = job->spec.n_nodes - 1;
+    job->nodes[last].dtype = random_one_in(r, 2) ? DTYPE_F64 : DTYPE_I64;
+    job->nodes[last].requires_grad = true;
+    job->nodes[last].ndim = 1;
+    job->shapes[last][0] = 1500 + random_below(r, 600);
+    job->elements[last] = job->shapes[last][0];
+    job->pushes = random_one_in(r, 2) ? 1 : job->pushes;
+    job->is_honest &= job->pushes == 1;
+    job->spec.round_bytes = 0;
+    /* After a restart, the accumulators of so many extreme values could exceed a small memory. */
+    job->values = random_one_in(r, 2) ? VALUES_SAME_SCALE : VALUES_SPREAD_24;
+    job->weighted = false;
+}
+
 static void make_job(struct plan_job *job, unsigned number, struct random *r)
 {
     *job = (struct plan_job){.pushes = 1 + (unsigned)random_below(r, PLAN_PUSHES),
@@ -112,6 +130,10 @@ static void make_job(struct plan_job *job, unsigned number, struct random *r)
     for (size_t i = 0; i < job->spec.n_nodes; i++)
         make_node(job, i, r);
     make_promise(job, r);
+    const bool can_fold_early =
+        world == PLAN_WORKERS && job->spec.rules.quorum < world && job->spec.n_nodes > 1;
+    if (can_fold_early && !random_one_in(r, 3))
+        make_quorum_fold_early(job, r);
     job->is_greedy = number > 0 && random_one_in(r, 2);
     job->start_ms = number > 0 && random_one_in(r, 2) ? 300 : 10;
 }

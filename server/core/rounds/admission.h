@@ -15,6 +15,18 @@ struct reservation admission_reservation_for_round(const struct part *part);
 struct reservation admission_reservation_for_pushes(const struct part *part, uint64_t open_bytes,
                                                     uint64_t cost);
 
+/* True if the part needs admission_reservation_for_holding() before the push gets staging. */
+bool admission_must_prepare_to_hold(const struct part *part, const struct push *push);
+
+/* True if that reservation will be smaller once the rounds that are closing have closed. */
+bool admission_holding_must_wait(const struct part *part);
+
+/* The reservation with which a part with a quorum can hold the pushes of all unfinished workers. */
+struct reservation admission_reservation_for_holding(const struct part *part);
+
+/* Call it when the part has got that reservation. It then holds pushes for the rest of its life. */
+void admission_note_holding(struct part *part);
+
 /* The reservation of the part, with so many bytes for the key-value store. */
 struct reservation admission_reservation_for_keys(const struct part *part, uint64_t bytes);
 

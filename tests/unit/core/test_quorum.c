@@ -42,6 +42,23 @@ static void the_round_closes_after_the_quorum_and_its_grace(void **state)
     assert_exactly(sum_w(pull_round(f, 0)), 3);
 }
 
+static void a_late_push_is_told_to_pull_only_sums_that_exist(void **state)
+{
+    struct fixture *f = *state;
+    for (uint64_t open = 1; open <= 4; open++) {
+        rig_close(&f->rig, 0, "job", open - 1);
+        struct push_offer *late = offer_empty(2, 0, true);
+        late->has_round = true;
+        rig_offer(&f->rig, 2, late);
+        const struct error told = rig_last(&f->rig)->error;
+        const bool exists = pull_round(f, 0)->error.code == CODE_OK;
+        assert_int_equal(told.code, CODE_STALE_ROUND);
+        assert_int_equal(exists, open <= f->spec.rules.retain_rounds);
+        assert_int_equal(strstr(told.message, "Pull the sum") != NULL, exists);
+        assert_int_equal(strstr(told.message, "retain_rounds") != NULL, !exists);
+    }
+}
+
 static void who_comes_within_the_grace_is_in(void **state)
 {
     struct fixture *f = *state;
@@ -168,6 +185,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         TEST(the_round_closes_after_the_quorum_and_its_grace),
+        TEST(a_late_push_is_told_to_pull_only_sums_that_exist),
         TEST(who_comes_within_the_grace_is_in),
         TEST(pushes_of_workers_that_are_not_final_are_discarded),
         TEST(a_retry_of_a_discarded_push_is_still_a_duplicate),
