@@ -90,9 +90,10 @@ with_find_package()
         cmake --build "$work/outside" && "$work/outside/shared" && "$work/outside/static"
 }
 
+# version_is_refused VERSION
 version_is_refused()
 {
-    ! cmake -S "$work/program" -B "$work/other" -DCMAKE_PREFIX_PATH="$prefix" -DWANTED=99.0 \
+    ! cmake -S "$work/program" -B "$work/other" -DCMAKE_PREFIX_PATH="$prefix" -DWANTED="$1" \
         2>"$work/said" &&
         grep -q 'compatible with requested version' "$work/said"
 }
@@ -161,7 +162,8 @@ main()
     check "pkg-config, shared" with_pkg_config_shared
     check "pkg-config, static" with_pkg_config_static
     check "find_package, shared and static" with_find_package
-    check "find_package refuses another version" version_is_refused
+    check "find_package refuses a later version" version_is_refused 99.0
+    check "find_package refuses an earlier minor version" version_is_refused 0.16
     check "libgradfold.so exports gf_ only" only_gf -D "$libdir/libgradfold.so"
     check "libgradfold.a exports gf_ only" only_gf -g "$libdir/libgradfold.a"
     check "SONAME and links" soname
