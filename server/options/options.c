@@ -394,11 +394,17 @@ static enum command_line_outcome read_texts(struct command_line *line, struct se
     return read_addresses(line, o);
 }
 
-bool options_need_credentials(const struct server_options *o)
+bool options_allow_other_machines(const struct server_options *o)
 {
     bool is_reachable = o->has_admin && !address_is_loopback(&o->admin.any);
     for (unsigned i = 0; i < o->n_listen; i++)
         is_reachable = is_reachable || !address_is_loopback(&o->listen[i].any);
+    return is_reachable;
+}
+
+bool options_need_credentials(const struct server_options *o)
+{
+    const bool is_reachable = options_allow_other_machines(o);
     return !o->insecure && (is_reachable || o->local_needs_token || o->tls_cert[0]);
 }
 

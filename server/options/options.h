@@ -84,6 +84,9 @@ enum options_outcome options_read(int argc, char *const *argv, const struct mach
                                   struct server_options *options,
                                   char error[static COMMAND_LINE_ERROR_MAX]);
 
+/* Does the server listen on an address other than loopback? */
+bool options_allow_other_machines(const struct server_options *options);
+
 /* Does the server use TLS and tokens? It does if other machines can reach it, or if an option asks
  * for them. */
 bool options_need_credentials(const struct server_options *options);

@@ -320,6 +320,18 @@ class Listeners(unittest.TestCase):
                 self.assertEqual(conn.call("list_jobs").code, wire.UNAUTHENTICATED if made else OK)
                 conn.close()
 
+    def test_only_a_server_that_is_open_to_the_network_without_tokens_warns(self):
+        for address, options, warnings in (
+            ("0.0.0.0:0", ("--insecure",), 1),
+            ("0.0.0.0:0", (), 0),
+            ("127.0.0.1:0", ("--insecure",), 0),
+        ):
+            with (
+                tempfile.TemporaryDirectory() as folder,
+                Server("--identity", folder, *options, listen=(address,)) as server,
+            ):
+                self.assertEqual(server.log().count("without a token"), warnings)
+
     def test_an_address_in_use_is_refused(self):
         with Server() as server:
             text = self.refused(
