@@ -17,6 +17,7 @@ In a notebook, all rounds so far are a table:
 
 import argparse
 import json
+import os
 import time
 import urllib.request
 
@@ -36,11 +37,13 @@ def means(workers):
     return {name: total / count for name, (total, count) in sums.items() if count > 0}
 
 
-def rounds(job, server="127.0.0.1:7434", follow=False):
+def rounds(job, server=None, follow=False):
     """Yields the time of each round, and the mean of each number that workers have logged.
 
+    server: HOST:PORT; None takes the first of $GRADFOLD_SERVER, or else 127.0.0.1:7434
     follow: waits for further rounds, without end
     """
+    server = server or os.environ.get("GRADFOLD_SERVER", "").split(",")[0] or "127.0.0.1:7434"
     last, more = 0, True
     while more or follow:
         if not more:
@@ -80,9 +83,9 @@ def main():
     options.add_argument("job")
     options.add_argument(
         "--server",
-        default="127.0.0.1:7434",
         metavar="HOST:PORT",
-        help="the HTTP address of the server (default: %(default)s)",
+        help="default: $GRADFOLD_SERVER, or 127.0.0.1:7434. For a server that asks for tokens, "
+        "give its --admin address",
     )
     options.add_argument("--once", action="store_true", help="end after the newest round")
     target = options.add_mutually_exclusive_group(required=True)

@@ -42,10 +42,12 @@ def log_curve(client, name):
     client.pull(name, 2)
 
 
-def test_the_example_reads_the_mean_of_all_workers(client, name, running):
+def test_the_example_reads_the_mean_of_all_workers(client, name, running, address, monkeypatch):
     log_curve(client, name)
     server = "{}:{}".format(*running.admin)
     assert [numbers["loss"] for numbers in curves.rounds(name, server)] == [0.5, 10, 20.5]
+    monkeypatch.setenv("GRADFOLD_SERVER", address)
+    assert len(list(curves.rounds(name))) == 3
     weighted = [{"scalars": {"a": a, "weight": weight}} for a, weight in ((1, 3), (5, 1), (9, 0))]
     assert curves.means(weighted) == {"a": 2}
 

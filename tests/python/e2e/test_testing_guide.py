@@ -2,7 +2,10 @@
 
 tests/deploy/test_docker.py runs the example with a container."""
 
+import json
 import os
+import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -10,6 +13,7 @@ import venv
 from pathlib import Path
 
 import pytest
+from cluster import run_script
 from harness import BUILD
 from pages import TOP, pasted
 from server import SCALE, binary, has_sanitizer
@@ -90,3 +94,45 @@ def test_the_example_for_cmocka_passes_and_the_cmake_package_needs_no_server(pre
     check = "if(TARGET gradfold::gradfoldd)\nmessage(FATAL_ERROR exported)\nendif()\n"
     (tmp_path / "CMakeLists.txt").write_text(project.partition("add_test")[0] + check)
     run("cmake -B build", tmp_path)
+
+
+def test_a_project_includes_the_source_and_keeps_its_own_targets(tmp_path):
+    (tmp_path / "gradfold").symlink_to(TOP)
+    (tmp_path / "test_sum.c").write_text(pasted("docs/testing.md", "/* test_sum.c */", "c"))
+    project = pasted("docs/testing.md", "# CMakeLists.txt", "cmake").replace(
+        "find_package(gradfold REQUIRED)", pasted("docs/testing.md", "FetchContent", "cmake")
+    )
+    project += """
+        add_executable(core test_sum.c)
+        target_link_libraries(core PRIVATE gradfold::gradfold_static cmocka)
+        add_test(NAME static COMMAND gradfold::gradfoldd --run $<TARGET_FILE:core>)
+    """
+    (tmp_path / "CMakeLists.txt").write_text(project)
+    said = run(pasted("docs/testing.md", "ctest --test-dir"), tmp_path, CMAKE_BUILD_TYPE="Debug")
+    assert "0 tests failed out of 2" in said, said
+
+
+def test_the_service_container_is_healthy_and_needs_no_token(tmp_path):
+    """Runs the image's health check and variables without Docker."""
+    yaml = pytest.importorskip("yaml")
+    job = yaml.safe_load(pasted("docs/testing.md", "services:", "yaml"))
+    image = (TOP / "deploy/Dockerfile").read_text("utf-8").replace("\\\n", "")
+    image = image.rpartition("\nFROM ")[2]
+    check = shlex.join(json.loads(re.search(r"(?m)^HEALTHCHECK .*? CMD (.*)", image)[1]))
+
+    def assignments(variables):
+        return " ".join(f"{name}={value}" for name, value in variables.items())
+
+    script = f"""
+        unset GRADFOLDD_LOCAL
+        export {re.search(r"(?m)^ENV (.*)", image)[1]} GRADFOLDD_IDENTITY=identity
+        if {check}; then exit 1; fi
+        for variables in GRADFOLDD_ADMIN=off '{assignments(job["services"]["gradfold"]["env"])}'; do
+            if [[ ${{server:-}} ]]; then kill $server; wait $server; fi
+            env $variables gradfoldd --port-file ports &
+            server=$!
+            await test -e ports
+            {check}
+        done
+        {assignments(job["env"])} gradfoldctl jobs"""
+    run_script(tmp_path, script)
