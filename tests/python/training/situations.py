@@ -290,6 +290,23 @@ def expanded_predictions_left_in_the_model(script):
     script.after_update = evaluate
 
 
+@situation(RIGHT, trainer=refused("its steps change 'trainer.model.predictions'"))
+def predictions_of_inference_mode_left_in_the_model(script):
+    @torch.inference_mode()
+    def evaluate(_):
+        script.model.predictions = script.model.head(torch.ones(2, 16))
+
+    script.after_update = evaluate
+
+
+@situation(RIGHT, trainer=refused("its steps change 'trainer.model.ranking'"))
+def reversed_numpy_array_left_in_the_model(script):
+    def evaluate(_):
+        script.model.ranking = np.sort(script.model.head.bias.detach().numpy())[::-1]
+
+    script.after_update = evaluate
+
+
 @situation(RIGHT, trainer=refused("its steps change 'trainer.model.table'"))
 def cache_that_an_evaluation_extends(script):
     model = script.model

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch.nn.utils.prune import BasePruningMethod
 from torch.nn.utils.spectral_norm import SpectralNorm
 from torch.nn.utils.weight_norm import WeightNorm
@@ -61,8 +62,15 @@ def _memory_of(value: object) -> int | None:
     return value.untyped_storage().data_ptr() if is_plain_tensor(value) else None
 
 
+def _without_reversal(array: NDArray[np.generic]) -> NDArray[np.generic]:
+    """Returns a view without negative strides, which PyTorch does not support."""
+    return np.flip(array, tuple(axis for axis, stride in enumerate(array.strides) if stride < 0))
+
+
 def _elements_of(array: object) -> torch.Tensor:
     """Returns a view that can be written, with each element of an expanded array only once."""
+    if isinstance(array, np.ndarray):
+        array = _without_reversal(array)
     tensor = torch.as_tensor(array).data
     shape = [
         size if stride else min(size, 1) for size, stride in zip(tensor.shape, tensor.stride())
@@ -71,8 +79,8 @@ def _elements_of(array: object) -> torch.Tensor:
 
 
 def _copy_of(array: object) -> torch.Tensor:
-    if isinstance(array, np.ndarray):  # it may be read-only, or have negative strides
-        return torch.from_numpy(array.astype(np.float64))
+    if isinstance(array, np.ndarray):  # it may be read-only
+        return torch.from_numpy(_without_reversal(array).astype(np.float64))
     return _elements_of(array).to("cpu", copy=True)
 
 
@@ -82,13 +90,15 @@ def _filled(array: object, first: torch.Tensor | None, value: float) -> Iterator
     tensor = _elements_of(array)
     usual = tensor.to("cpu", copy=True)
     try:
-        if first is not None and first.shape == usual.shape:
-            tensor.copy_(usual.masked_fill(usual != first, value))
-        else:
-            tensor.fill_(value)
+        with torch.inference_mode():  # only this mode can write a tensor that it has created
+            if first is not None and first.shape == usual.shape:
+                tensor.copy_(usual.masked_fill(usual != first, value))
+            else:
+                tensor.fill_(value)
         yield
     finally:
-        tensor.copy_(usual)
+        with torch.inference_mode():
+            tensor.copy_(usual)
 
 
 class OutsideArrays:
