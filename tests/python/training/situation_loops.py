@@ -120,6 +120,7 @@ def work(folder, address, job, role, loop, name, mutation):
     situations.SITUATIONS[name][0](script)
     try:
         LOOPS[loop](script, job, role == "first", str(folder))
+        script.after_training()
         tensors = [*script.model.parameters(), *script.model.buffers()]
         result = torch.cat([own.detach().to(torch.complex128).flatten() for own in tensors])
     except SystemExit:  # the first worker has left

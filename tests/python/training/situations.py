@@ -48,6 +48,7 @@ class Script:
     optimizer: Callable = _fused_adam
     before_step: Callable[[int], object] = lambda step: None
     after_update: Callable[[int], object] = lambda step: None
+    after_training: Callable[[], object] = lambda: None
     drops: Callable[[dict], bool] = lambda batch: False
     state: dict = dataclasses.field(default_factory=dict)  # only Steps has such an argument
     loader_processes: int = 0
@@ -331,6 +332,22 @@ def successor_draws_other_trained_weights(script):
             layer.reset_parameters()
 
 
+def _train_copy_of_head(script):
+    from peft.utils import ModulesToSaveWrapper
+
+    head = script.model.head
+    if script.is_successor:
+        head.reset_parameters()
+    script.model.head = ModulesToSaveWrapper(head, "default")
+    script.after_training = lambda: [nn.init.zeros_(weight) for weight in head.parameters()]
+    return head
+
+
+@situation(RIGHT, trainer=Outcome("warned after a restart", "started with different weights"))
+def peft_trains_a_copy_of_a_head_without_a_seed(script):
+    _train_copy_of_head(script)
+
+
 @situation(refused("a batch changes 'model.head.bias'"), trainer=RIGHT)
 def layer_initializes_itself_from_the_data(script):
     model = script.model
@@ -358,6 +375,13 @@ def successor_has_other_frozen_weights(script):
     script.model.first.requires_grad_(False)
     if script.is_successor:
         script.model.first.reset_parameters()
+
+
+@situation(refused("different frozen weights in 'model.head.original_module.weight'"))
+def peft_trains_a_copy_of_a_tied_head_without_a_seed(script):
+    model = script.model
+    model.tied = nn.ParameterList([_train_copy_of_head(script).weight])
+    _teach_with(model, lambda: model.tied[0])
 
 
 @situation(refused("floating-point numbers of the first step differ"))

@@ -80,6 +80,8 @@ def test_a_script_is_trained_rightly_or_told_what_is_wrong(
 ):
     if situation == "opacus":
         pytest.importorskip("opacus")
+    if situation.startswith("peft_"):
+        pytest.importorskip("peft")
     outcome = outcome_of(Runs(tmp_path, address, loop, situation, None), name)
     assert meets(outcome, SITUATIONS[situation][1][loop]), outcome
 
