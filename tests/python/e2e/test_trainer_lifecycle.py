@@ -93,8 +93,9 @@ def test_a_stop_before_the_join_does_not_end_the_job(run, name):
 
 
 def test_a_skipped_epoch_reads_nothing_and_calls_no_callback(run, name):
-    run(name, max_steps=40, stop=leaving_at(37))
-    late, short = run(name, max_steps=40), run(f"{name}-short", max_steps=4)
+    run(name, max_steps=40, stop=leaving_at(37), is_text=True)
+    late = run(name, max_steps=40, is_text=True)
+    short = run(f"{name}-short", max_steps=4, is_text=True)
     assert (late.epoch_ends, late.reads) == ([40], short.reads)
     assert "skips earlier epochs, and so _Watch.on_epoch_end()" in late.log
 
@@ -112,9 +113,15 @@ def test_a_skipped_epoch_reads_nothing_and_calls_no_callback(run, name):
     ],
     ids=lambda options: options["data"],
 )
-def test_random_data_resumes_with_the_same_bits(run, name, options):
+@pytest.mark.parametrize("is_text", [True, False], ids=["text", "floats"])
+def test_random_data_resumes_with_the_same_bits(run, name, options, is_text):
+    options = options | {"is_text": is_text}
     run(name, stop=leaving_at(7), **options)
-    run(name, refused="dataloader_num_workers", **options | {"dataloader_num_workers": 2})
+    other_processes = options | {"dataloader_num_workers": 2}
+    if is_text or options["data"] == "stream":
+        run(name, refused="dataloader_num_workers", **other_processes)
+    else:  # each batch has its own seed
+        run(name, stop=leaving_at(9), **other_processes)
     assert run(name, **options).weights == run(f"{name}-calm", **options).weights
 
 

@@ -24,7 +24,7 @@ from server import wait_until
 
 import gradfold
 import gradfold.testing
-from gradfold._cli import job_directory, worker
+from gradfold._cli import job_directory, worker, worker_server
 from gradfold._cli.errors import CommandError
 from gradfold._cli.record import Record
 
@@ -607,6 +607,117 @@ def test_the_others_finish_the_job_if_the_first_worker_fails_in_its_loop(three_g
     (tmp_path / "fails.py").write_text(script, "utf-8")
     choice = "if test $CUDA_VISIBLE_DEVICES = 0; then python fails.py; else python loop.py; fi"
     assert three_gpus.run(choice) == 0
+
+
+# -- The code after the training -------------------------------------------------------------------
+
+# Its arguments are the reporter, and the workers that fail after the training.
+ENDS = """
+import os, subprocess, sys, time
+from pathlib import Path
+from _gradfold_startup import worker_command
+
+me = os.environ["CUDA_VISIBLE_DEVICES"]
+reports = Path(os.environ[worker_command.DIRECTORY])
+
+def await_files(pattern, count):
+    while len(list(reports.glob(pattern))) < count:
+        time.sleep(0.02)
+
+subprocess.Popen(["tail", "-f", os.path.abspath(__file__)], stdout=subprocess.DEVNULL)
+worker_command.report_begin("c-digits")
+worker_command.note_reporter(me == sys.argv[1])
+worker_command.report_finish()
+await_files("*.finished", 3)
+if me == sys.argv[1]:
+    await_files("*.waits", 2)  # the reporter comes last
+try:
+    turn = worker_command.wait_for_turn()
+    with open("ran", "a") as file:
+        print(me, turn.name, file=file)
+    sys.exit(me in sys.argv[2:])
+finally:
+    Path(f"finally.{me}").touch()
+"""
+
+
+@pytest.mark.parametrize(
+    "arguments, status, lines",
+    [
+        ("2", 0, "2 USUAL"),
+        ("none", 0, ". USUAL"),
+        ("1 1", 0, "1 USUAL,[02] REPLACES_REPORTER"),
+        ("none 0 1 2", 1, ". USUAL,. USUAL,. USUAL"),
+    ],
+)
+def test_one_worker_runs_the_code_after_the_training_unless_it_fails(
+    three_gpus, tmp_path, caplog, arguments, status, lines
+):
+    (tmp_path / "ends.py").write_text(ENDS, "utf-8")
+    script = f"python ends.py {arguments} && touch shell.$CUDA_VISIBLE_DEVICES"
+    assert three_gpus.run(script) == status
+    ran = (tmp_path / "ran").read_text().splitlines()
+    assert re.fullmatch(lines, ",".join(ran))
+    assert len(list(tmp_path.glob("finally.*"))) == len(ran)
+    assert len(list(tmp_path.glob("shell.*"))) == 1 - status
+    assert "was killed" not in caplog.text
+    assert not processes_with(str(tmp_path / "ends.py"))
+
+
+TWO_STAGES = """
+import os, time, torch
+from gradfold.torch import Steps
+
+def note(name):
+    with open(name, "a") as file:
+        print(os.environ["CUDA_VISIBLE_DEVICES"], file=file)
+
+for stage in "first", "second":
+    os.environ["GRADFOLD_JOB"] = stage
+    model = torch.nn.Linear(1, 1)
+    steps = Steps(model, [torch.ones(1)] * 3, 3, {})
+    for step in steps.until(2):
+        note(stage)
+        while len(set(open(stage))) < 3:
+            time.sleep(0.02)
+        for batch in steps.batches():
+            steps.backward(model(batch).sum())
+note("end")
+"""
+
+
+@pytest.mark.slow
+def test_a_script_with_two_jobs_uses_all_gpus_for_both_and_ends_once(three_gpus, tmp_path):
+    pytest.importorskip("torch")
+    (tmp_path / "stages.py").write_text(TWO_STAGES, "utf-8")
+    assert three_gpus.run("python stages.py") == 0
+    assert len((tmp_path / "end").read_text().split()) == 1
+
+
+@pytest.mark.parametrize(
+    "stalls, ending, error",
+    [(2, "exit 0", None), (99, "exit 0", "may be overloaded"), (1, "kill -9 $$", "signal 9")],
+)
+def test_a_server_that_stops_before_the_command_connects_is_started_again(
+    tmp_path, monkeypatch, stalls, ending, error
+):
+    fake, starts = tmp_path / "gradfoldd", tmp_path / "starts"
+    fake.write_text(
+        f"#!/bin/sh\necho >>{starts}\n"
+        f"if test $(wc -l <{starts}) -le {stalls}; then {ending}; fi\n"
+        f'exec {BUILD}/bin/gradfoldd "$@"\n'
+    )
+    fake.chmod(0o700)
+    find = worker_server.programs.find
+    monkeypatch.setattr(
+        worker_server.programs, "find", lambda name: str(fake) if name == fake.name else find(name)
+    )
+    directory = job_directory.JobDirectory(tmp_path / "job", tmp_path / "job")
+    with pytest.raises(CommandError, match=error) if error else contextlib.nullcontext():
+        server = worker_server.JobServer(directory, "chat", None, None, lambda: None)
+        server.disconnect()
+        server.stop()
+        server.wait()
 
 
 @pytest.mark.slow

@@ -30,6 +30,7 @@ class Model(torch.nn.Module):
         self.head = torch.nn.Linear(width, 1)
 
     def forward(self, x, labels):
+        x = x if x.is_floating_point() else x / 1000
         return {"loss": (self.head(self.body(self.frozen(x)).tanh()) - labels).square().mean()}
 
 
@@ -211,8 +212,15 @@ def _wrap_events(trainer):
     return events
 
 
+def _collate_as_text(rows):
+    """Without floating-point inputs, each worker reads all batches."""
+    batch = transformers.default_data_collator(rows)
+    return batch | {"x": (1000 * batch["x"]).long()}
+
+
 def _train(job, data="plain", model=None, stop=None, resume=None, interrupts_at=None, **changes):
     non_finite, wraps_events = changes.pop("non_finite", None), changes.pop("wraps_events", False)
+    collate = _collate_as_text if changes.pop("is_text", False) else None
     global NOISE
     NOISE = np.random.default_rng()  # a fork would inherit its parent's
     usual = {"max_steps": STEPS, "per_device_train_batch_size": 2, "gradient_accumulation_steps": 3}
@@ -225,6 +233,7 @@ def _train(job, data="plain", model=None, stop=None, resume=None, interrupts_at=
     trainer = transformers.Trainer(
         model,
         transformers.TrainingArguments(disable_tqdm=True, **usual | changes),
+        data_collator=collate,
         train_dataset=rows,
         eval_dataset=Rows(rows.noise) if isinstance(rows, Rows) else Rows(),
         callbacks=[watch, _DropNan(), *([stop[0](*stop[1:])] if stop else [])],

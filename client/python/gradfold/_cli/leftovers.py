@@ -39,11 +39,12 @@ def _has_variable(process_id: int, variable: str) -> bool:
     return False
 
 
-def find(variable: str, workers: Collection[int] = ()) -> set[int]:
+def find(variable: str | None, workers: Collection[int] = ()) -> set[int]:
     """Returns the ids of the living processes of the command.
 
     Args:
-        variable: NAME=VALUE, which only the workers of this command have got.
+        variable: NAME=VALUE, which only the workers of this command have got. None finds
+            only the processes of the given workers.
         workers: The ids of the workers, dead or alive. Each has begun a session.
     """
     if os.path.realpath("/proc/self") != f"/proc/{os.getpid()}":  # a different PID namespace's
@@ -52,7 +53,7 @@ def find(variable: str, workers: Collection[int] = ()) -> set[int]:
     for process_id in map(int, filter(str.isdecimal, os.listdir("/proc"))):
         if relatives := _parent_and_session(process_id):
             parents[process_id], session = relatives
-            if session in workers or _has_variable(process_id, variable):
+            if session in workers or (variable and _has_variable(process_id, variable)):
                 processes.add(process_id)
     while (
         children := {child for child, parent in parents.items() if parent in processes} - processes
@@ -77,7 +78,7 @@ def wait(processes: set[int], seconds: float) -> set[int]:
     return processes
 
 
-def kill(variable: str, workers: Collection[int] = ()) -> None:
+def kill(variable: str | None, workers: Collection[int] = ()) -> None:
     """Kills what find() returns."""
     for _ in range(_KILL_ROUNDS):
         if not (processes := find(variable, workers)):

@@ -13,8 +13,8 @@ micro-batch is multiplied by its own tokens, and the sum is divided by the token
 import copy
 import itertools
 import math
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable
+from typing import Any, Protocol
 
 import torch
 
@@ -27,6 +27,14 @@ _LOSSES_BY_TOKEN = ("cispo", "dapo", "vespo")
 _LOSSES_BY_ROW = ("dr_grpo", "grpo", "luspo", "sapo", None)  # RLOO has no loss_type
 _KNOWN_MODULES = ("trl.trainer.grpo_trainer", "trl.trainer.rloo_trainer")
 _USUAL_COUNT_MAX = 16  # enough for a few unequal workers. Each further one costs a push
+
+
+class Batches(Protocol):
+    """The batches of a step. A batch may be loaded only when it is asked for."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, place: int, /) -> Any: ...
 
 
 def split(units: int, count: int) -> list[range]:
@@ -85,7 +93,7 @@ class Microbatches:
         self._weight: float = 1.0  # of the last micro-batch
         self.batch_norm = batch_norm.Statistics(trainer.model)
 
-    def shares(self, batches: Sequence[Any], count: int) -> list[range]:
+    def shares(self, batches: Batches, count: int) -> list[range]:
         """Returns the batches of at most `count` micro-batches. A step can be short."""
         if len(batches) % self._generation:
             raise checks.refusal("its data ends within a generation")
@@ -95,7 +103,7 @@ class Microbatches:
     def compute(
         self,
         training_step: Callable[[Any], torch.Tensor],
-        batches: Sequence[Any],
+        batches: Batches,
         share: range,
         seed: Callable[[int], None],
     ) -> torch.Tensor:
@@ -106,25 +114,22 @@ class Microbatches:
         losses = []
         for _, in_generation in itertools.groupby(share, lambda number: number // self._generation):
             first, *further = in_generation
+            batch = batches[first]  # before the seed, because this may load the batch
             seed(first)
-            losses.append(self._compute_part(training_step, batches, first, 1 + len(further)))
+            self._trainer.current_gradient_accumulation_steps = len(batches)
+            losses.append(self._compute_part(training_step, batch, first, 1 + len(further)))
         return torch.stack([loss.detach() for loss in losses]).sum(0)
 
     def _compute_part(
-        self,
-        training_step: Callable[[Any], torch.Tensor],
-        batches: Sequence[Any],
-        first: int,
-        span: int,
+        self, training_step: Callable[[Any], torch.Tensor], batch: Any, first: int, span: int
     ) -> torch.Tensor:
         """Computes copies of `span` batches of one generation, because they may be needed again."""
         trainer, args = self._trainer, self._trainer.args
-        trainer.current_gradient_accumulation_steps = len(batches)
         if self._generation == 1:
-            return training_step(copy.deepcopy(batches[first]))
+            return training_step(copy.deepcopy(batch))
         # Each batch from TRL's data loader has the rows of its whole generation.
         size = args.per_device_train_batch_size
-        rows = copy.deepcopy(batches[first])
+        rows = copy.deepcopy(batch)
         if span < self._generation:
             rows = rows[first % self._generation * size :][: span * size]
         if self._is_weighted:

@@ -76,8 +76,7 @@ class Log:
         self.loss_sum, self.steps = 0.0, 0
 
     def _tables(self) -> dict[str, Any]:
-        tables: dict[str, Any] = {name: getattr(self._trainer, name, None) for name in _TABLES}
-        return {name: table["train"] for name, table in tables.items() if _has_train(table)}
+        return tables_of(self._trainer, "train")
 
     def _tokens(self) -> dict[str, int]:
         """The counters that a batch of TRL raises."""
@@ -156,10 +155,16 @@ class Log:
                     table.setdefault(key.removeprefix(prefix), []).extend([mean] * batches)
 
 
-def _has_train(table: Any) -> bool:
+def tables_of(trainer: Any, mode: str) -> dict[str, Any]:
+    """Returns TRL's lists of numbers for "train" or "eval", by the name of their attribute."""
+    tables: dict[str, Any] = {name: getattr(trainer, name, None) for name in _TABLES}
+    return {name: table[mode] for name, table in tables.items() if _has_mode(table, mode)}
+
+
+def _has_mode(table: Any, mode: str) -> bool:
     """A defaultdict makes the entry."""
     try:
-        return isinstance(table, dict) and isinstance(table["train"], dict)
+        return isinstance(table, dict) and isinstance(table[mode], dict)
     except KeyError:
         return False
 

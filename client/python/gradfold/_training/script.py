@@ -90,7 +90,7 @@ class Script:
                     continue
                 seen.add(id(value))
                 yield path, value
-                queue.extend(((*path, key), child) for key, child in _children(value).items())
+                queue.extend(((*path, key), child) for key, child in children_of(value).items())
 
     def follow(self, path: Path) -> object:
         """Returns what is now at a path that `reachable()` has yielded, or None."""
@@ -98,11 +98,11 @@ class Script:
         if path[:1] == ("model",):
             value, path = self.model, path[1:]
         for key in path:
-            value = _children(value).get(key)
+            value = children_of(value).get(key)
         return value
 
 
-def _children(value: object) -> dict[Key, object]:
+def children_of(value: object) -> dict[Key, object]:
     if isinstance(value, dict):
         return {(key,): child for key, child in list(value.items())}
     if isinstance(value, (list, tuple, collections.deque)):
