@@ -179,8 +179,8 @@ void diagnose_costs(gf_loop *loop)
     if (loop->improvable_steps >= IMPROVABLE_STEPS && loop_log_once(&loop->job, TOPIC_REMEDIES))
         loop_log(
             &loop->job, true,
-            "a step takes %.1f s. This worker needs %.2f s to compute a micro-batch, %.2f s to "
-            "add it, and %.1f s for an exchange.%s",
+            "a step takes %.1f s. This worker needs %.2f s to compute a micro-batch, %.2f s more "
+            "to add it, and %.1f s for an exchange.%s",
             costs.step_s, costs.microbatch_s, costs.adding_s, costs.exchange_s, remedies);
 }
 

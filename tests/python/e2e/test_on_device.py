@@ -9,6 +9,9 @@ import contextlib
 import functools
 import itertools
 import os
+import re
+import traceback
+from pathlib import Path
 
 import fakecuda
 import gpus
@@ -20,6 +23,7 @@ from torch.distributed.fsdp import fully_shard
 
 import gradfold
 from gradfold._torch_utils import streams
+from gradfold._training import data
 from gradfold.distributed._work import Work
 
 nn, optim, dist = torch.nn, torch.optim, torch.distributed
@@ -211,6 +215,60 @@ def test_a_push_and_a_mean_of_many_tensors_wait_once_each(address, name):
     assert gpus.run(count_waits_of_a_step, [1], address, name, backend=None) == [2]
 
 
+def random_numbers_without_stacks():
+    def draws():
+        return torch.rand(3).tolist(), torch.rand(3, device=DEVICE).tolist()
+
+    torch.manual_seed(7)
+    expected = draws()
+    traceback.format_stack = None
+    data.seed_all(7)
+    return draws() == expected
+
+
+@pytest.mark.gpu
+def test_seeding_a_batch_reaches_the_gpu_and_formats_no_stack():
+    assert gpus.call(random_numbers_without_stacks)
+
+
+def new_bytes_of_pushes(_, dtypes, rounding):
+    """Returns the rise of the resident memory in a usual push, for each byte of the gradients."""
+
+    def resident_bytes(field):
+        return int(re.search(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text())[1]) << 10
+
+    os.environ["GRADFOLD_PUSH_ALONE"] = "1"
+    gradients = [(torch.arange(12 << 20) % 100).to(dtypes[0]).view(-1, 1024).to(DEVICE)]
+    gradients += [torch.full((3,), 3).to(dtype) for dtype in dtypes[1:]]
+    job, rises = os.environ["GRADFOLD_JOB"], []
+    options = {"rounding": rounding, "check_determinism": False}
+    with gradfold.ElasticLoop(None, job, {}, gradients, 1, **options) as loop:
+        for _ in loop.steps(5):
+            for index in loop.microbatches():
+                Path("/proc/self/clear_refs").write_text("5")
+                before = resident_bytes("VmRSS")
+                loop.push(index, gradients, weight=3)
+                rises.append(resident_bytes("VmHWM") - before)
+            assert all(map(torch.equal, loop.mean(), gradients))
+    return min(rises[2:]) / gradients[0].nbytes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "dtypes, rounding",
+    [
+        ([torch.float32, torch.float16, torch.float64], "off"),
+        ([torch.int32, torch.float32], "fine"),
+    ],
+)
+def test_a_single_micro_batch_of_any_dtype_is_copied_into_kept_memory(
+    address, name, dtypes, rounding
+):
+    body = functools.partial(new_bytes_of_pushes, dtypes=dtypes, rounding=rounding)
+    (rise,) = gpus.run(body, [1], address, name, backend=None)
+    assert rise < 0.9  # the stand-in itself buffers each copy of 32 MiB
+
+
 def mixed_gradients(step, index):
     """Tensors of the device and of the host. The rows of the first fill no whole slices."""
     generator = torch.Generator().manual_seed(10 * step + index)
@@ -242,6 +300,7 @@ def means_from(device, job, microbatches):
 
 
 def compare_device_with_host(_):
+    os.environ["GRADFOLD_BACKGROUND_PUSH"] = "0"  # so that the push itself raises
     job = os.environ["GRADFOLD_JOB"]
     for pushes, microbatches in itertools.product("01", [1, 3]):
         os.environ["GRADFOLD_PUSH_ALONE"] = pushes

@@ -1,4 +1,4 @@
-"""A state on a GPU is hashed, saved and loaded one tensor at a time, with the bits of the CPU."""
+"""A state on a GPU is hashed, saved and loaded piece by piece, with the bits of the CPU."""
 
 import ctypes
 import hashlib
@@ -15,6 +15,7 @@ from gpus import DEVICE, torch
 import gradfold
 from gradfold import errors
 from gradfold._elastic.device_arrays import DeviceArray
+from gradfold._torch_utils import streams
 from gradfold.local_steps import LocalSteps
 
 M_MMAP_THRESHOLD = -3
@@ -145,6 +146,31 @@ def test_a_gpu_saves_the_same_bytes_as_the_cpu(address, name, tmp_path):
     assert on_gpu == gpus.call(saved_file, address, f"{name}-cpu", "cpu", str(tmp_path))
 
 
+def count_copies_of_saving(address, job):
+    """A LoRA has many small matrices, and a fused optimizer has a scalar for each."""
+    streams.BUFFER_BYTES = 1 << 20
+    weights = [torch.full((16, 64), float(number), device=DEVICE) for number in range(448)]
+    state = {"weights": weights, "optimizer": torch.optim.AdamW(weights, fused=True)}
+    with open_loop(address, job, state, checkpoint_every=100) as loop:
+        steps = loop.steps(3)
+        for _ in range(3):
+            next(steps)
+            make_step(loop, state)
+        with fakecuda.counting() as count:
+            assert next(steps, None) is None
+    saved = gradfold.read_checkpoint(gradfold.Client(address), job).arrays
+    for number, weight in enumerate(weights):
+        assert (saved[f"weights.{number}"] == weight.cpu().numpy()).all()
+        assert saved[f"optimizer.state.{number}.step"] == 3
+    return count.waits, count.to_host_bytes / (3 * 448 * 4096)
+
+
+def test_a_pass_over_the_state_waits_once_for_each_pinned_buffer(address, name):
+    waits, passes = gpus.call(count_copies_of_saving, address, name)
+    assert passes < 2.1  # for the hash and for the upload
+    assert waits <= 2 * (6 + 2)
+
+
 # -- Faults ----------------------------------------------------------------------------------------
 
 
@@ -254,3 +280,17 @@ def test_rounded_local_steps_on_a_gpu_change_the_weights_as_on_the_cpu(address, 
     on_cpu = train_with_rounded_local_steps(address, f"{name}-cpu", "cpu")
     assert on_gpu == pytest.approx(on_cpu, rel=0.02)
     assert max(on_gpu) < 0
+
+
+def count_waits_of_a_rounded_replica():
+    weights = [torch.zeros(16, 64, device=DEVICE, requires_grad=True) for _ in range(448)]
+    local = LocalSteps(torch.optim.AdamW(weights), rounding="fine")
+    with fakecuda.counting() as count, local.replica(0) as replica:
+        for weight in weights:
+            weight.grad = weight.detach() + 1
+        replica.step()
+    return count.waits
+
+
+def test_a_rounded_replica_does_not_wait_for_each_matrix():
+    assert gpus.call(count_waits_of_a_rounded_replica) <= 3

@@ -24,6 +24,7 @@ Variables:
     FAKECUDA_DEVICES           the number of GPUs [2]
     FAKECUDA_MEGABYTES         the device memory of a process [24576]
     FAKECUDA_PINNED_MEGABYTES  a limit for the pinned memory of a process
+    FAKECUDA_INTEGRATED=1      the GPUs report that they share the host's memory
     FAKECUDA_MACHINE           the machine's number, with which NCCL tells GPUs apart [0]
     FAKECUDA_DIRECTORY         where NCCL's ranks exchange files
     FAKECUDA_LAG               seconds for which a query finds an event incomplete [0.005]

@@ -216,6 +216,7 @@ int cudaGetDeviceProperties(struct cudaDeviceProp *properties, int device)
         .maxThreadsPerBlock = 1024,
         .maxThreadsPerMultiProcessor = 1536,
         .unifiedAddressing = 1,
+        .integrated = log_setting("FAKECUDA_INTEGRATED", 0),
     };
     return cudaSuccess;
 }

@@ -1,7 +1,9 @@
-"""Arrays of a state that lie on a device. The host gets a copy of only one of them at a time."""
+"""Arrays of a state that lie on a device. The host has a copy of only a few at a time."""
 
+import itertools
 import sys
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -9,6 +11,9 @@ from numpy.typing import NDArray
 from gradfold._client import leaves
 from gradfold._client.leaves import LeafType
 from gradfold._elastic import torch_gradients
+
+if TYPE_CHECKING:
+    from gradfold._torch_utils.streams import Window
 
 
 class DeviceArray(NamedTuple):
@@ -34,6 +39,52 @@ class DeviceArray(NamedTuple):
         return np.asarray(array, order="C")
 
 
+class Reader:
+    """Reads the arrays of one state. A pass over them waits once for each pinned buffer.
+
+    Each read is a copy of its own from the device, because the library compares two reads.
+    """
+
+    def __init__(self, arrays: Sequence[DeviceArray]) -> None:
+        self._arrays = arrays
+        self._window: Window | None = None
+        self._unread: dict[int, Any] = {}  # the copies in the window, by their array's number
+
+    def read(self, number: int) -> NDArray[Any]:
+        """Returns a contiguous copy on the host, which is valid until the next call."""
+        array = self._arrays[number]
+        if number not in self._unread and torch_gradients.is_plain_with_streams(array.leaf):
+            self._move_window(number)
+        if number not in self._unread:  # the array is unusual, or larger than the window
+            return array.read()
+        return array._replace(leaf=self._unread.pop(number)).read()
+
+    def close(self) -> None:
+        self._unread = {}
+        if self._window is not None:
+            self._window.close()
+
+    def _move_window(self, first: int) -> None:
+        from gradfold._torch_utils import streams
+
+        following = (self._arrays[number].leaf for number in range(first, len(self._arrays)))
+        neighbors = itertools.takewhile(torch_gradients.is_plain_with_streams, following)
+        self._window = self._window or streams.Window()
+        self._unread = {}
+        self._unread.update(enumerate(self._window.show(neighbors), first))
+
+
+def read_scalars(arrays: dict[str, NDArray[Any] | DeviceArray]) -> None:
+    """Replaces the scalars of devices by copies, with one wait. A fused optimizer has many."""
+    scalars = {
+        name: array.leaf
+        for name, array in arrays.items()
+        if isinstance(array, DeviceArray) and not array.shape
+    }
+    for name, copy in zip(scalars, torch_gradients.to_host(list(scalars.values()))):
+        arrays[name], _ = leaves.any_to_numpy(copy)
+
+
 def _is_torch_on_device(leaf: Any) -> bool:
     if not leaves.is_instance(leaf, "torch", "Tensor"):
         return False
@@ -50,7 +101,8 @@ def _is_jax_on_device(leaf: Any) -> bool:
 def describe(leaf: Any) -> tuple[DeviceArray, LeafType] | None:
     """Like `leaves.to_numpy()`, without a copy. Returns None for anything but a device's array.
 
-    It also does so for scalars, empty arrays and JAX's random keys, which are small.
+    It also does so for empty arrays, JAX's random keys, and scalars that `read_scalars()` cannot
+    read. These are small.
     """
     if _is_torch_on_device(leaf):
         sample = sys.modules["torch"].empty((), dtype=leaf.dtype, device="cpu")
@@ -61,6 +113,6 @@ def describe(leaf: Any) -> tuple[DeviceArray, LeafType] | None:
     else:
         return None
     shape = tuple(leaf.shape)
-    if not shape or 0 in shape:
+    if 0 in shape or not (shape or torch_gradients.is_plain_with_streams(leaf)):
         return None
     return DeviceArray(leaf, element.dtype, shape), leaf_type

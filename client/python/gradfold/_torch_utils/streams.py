@@ -10,6 +10,7 @@ tensor needs record_stream(), after which a forked DataLoader could not free it.
 
 import contextlib
 import functools
+import logging
 import threading
 from collections.abc import Iterable, Iterator
 from typing import Literal
@@ -24,6 +25,8 @@ Piece = tuple[int, int, int]  # the caller's number of a tensor, and the address
 BUFFER_BYTES = 32 << 20  # a power of two, to which PyTorch would round. DDP's usual bucket fits
 ALIGNMENT = 64  # bytes, of each tensor in a buffer
 
+logger = logging.getLogger(__name__)
+
 _free_buffers: list[torch.Tensor] = []
 _side_streams: dict[tuple[torch.device, Direction], torch.Stream] = {}
 
@@ -37,13 +40,32 @@ def has_streams(device: torch.device) -> bool:
     return accelerator is not None and accelerator.type == device.type
 
 
+@functools.cache
+def _warn_of_ordinary_memory() -> None:
+    logger.warning(
+        "gradfold: warning: the host has no pinned memory left, as can happen under WSL. Copies "
+        "from and to the GPU continue through ordinary memory, which is slower"
+    )
+
+
+def _new_buffer() -> torch.Tensor:
+    """A copy with ordinary memory gives the same bytes, but makes its caller wait."""
+    try:
+        return torch.empty(BUFFER_BYTES, dtype=torch.uint8, device="cpu", pin_memory=True)
+    except RuntimeError as error:
+        if "out of memory" not in str(error):
+            raise
+    _warn_of_ordinary_memory()
+    return torch.empty(BUFFER_BYTES, dtype=torch.uint8, device="cpu")
+
+
 def take_buffer() -> torch.Tensor:
-    """Returns BUFFER_BYTES of pinned memory. The caller limits how many buffers it holds."""
+    """Returns BUFFER_BYTES, pinned if possible. The caller limits how many buffers it holds."""
     try:
         return _free_buffers.pop()
     except IndexError:
         with torch.inference_mode(False):
-            return torch.empty(BUFFER_BYTES, dtype=torch.uint8, device="cpu", pin_memory=True)
+            return _new_buffer()
 
 
 def return_buffer(buffer: torch.Tensor) -> None:
@@ -178,6 +200,39 @@ class Staging:
         self._used_bytes, self._devices, self._arriving = 0, set(), []
 
 
+def _aligned_bytes(tensor: torch.Tensor) -> int:
+    return tensor.nbytes + -tensor.nbytes % ALIGNMENT
+
+
+class Window:
+    """Shows neighboring tensors of devices in one pinned buffer, with one wait for all of them."""
+
+    def __init__(self) -> None:
+        self._buffer: torch.Tensor | None = None
+
+    def show(self, tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+        """Returns contiguous copies of the first tensors that fit, valid until the next call."""
+        buffer = take_buffer() if self._buffer is None else self._buffer
+        self._buffer = None  # after an error, a copy may still use it
+        copies, devices, used_bytes = [], set(), 0
+        for tensor in tensors:
+            if used_bytes + tensor.nbytes > len(buffer):
+                break
+            pinned = buffer[used_bytes : used_bytes + tensor.nbytes]
+            pinned = pinned.view(tensor.dtype).view(tensor.shape)
+            copies.append(pinned.copy_(tensor.detach(), non_blocking=True))
+            devices.add(tensor.device)
+            used_bytes += _aligned_bytes(tensor)
+        synchronize(devices)
+        self._buffer = buffer
+        return copies
+
+    def close(self) -> None:
+        if self._buffer is not None:
+            return_buffer(self._buffer)
+            self._buffer = None
+
+
 class _Batch:
     """The pieces in one pinned buffer."""
 
@@ -193,10 +248,15 @@ class Download:
 
     The device fills one buffer, in the caller's streams, while the caller reads the other. The
     methods yield the lists of pieces that have arrived. A list is valid until the next one.
+
+    The constructor takes all buffers that these tensors need. For contiguous tensors, the methods
+    allocate nothing, so any thread may call them.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, tensors: Iterable[torch.Tensor]) -> None:
         self._filling = _Batch(take_buffer())
+        needs_two = sum(map(_aligned_bytes, tensors)) > BUFFER_BYTES
+        self._spare_buffers = [take_buffer()] if needs_two else []
         self._arriving: tuple[_Batch, QueuedWork] | None = None
 
     def __enter__(self) -> "Download":
@@ -204,7 +264,8 @@ class Download:
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         if error_type is None:
-            return_buffer(self._filling.buffer)
+            for buffer in self._filling.buffer, *self._spare_buffers:
+                return_buffer(buffer)
 
     def add_host_memory(self, piece: Piece) -> None:
         """Lists memory that needs no copy, at its place in the order."""
@@ -234,7 +295,7 @@ class Download:
         full = self._filling, QueuedWork(self._filling.devices)
         yield from self._read_arriving()
         self._arriving = full
-        self._filling = _Batch(take_buffer())
+        self._filling = _Batch(self._spare_buffers.pop())
 
     def _read_arriving(self) -> Iterator[list[Piece]]:
         if self._arriving is None:
@@ -243,7 +304,7 @@ class Download:
         copies.wait()
         yield batch.pieces
         self._arriving = None
-        return_buffer(batch.buffer)
+        self._spare_buffers.append(batch.buffer)
 
 
 def on_host(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:

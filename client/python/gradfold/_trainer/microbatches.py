@@ -21,6 +21,7 @@ import torch
 from _gradfold_startup import patches
 from gradfold._trainer import checks
 from gradfold._training import batch_norm
+from gradfold._training.step_batches import split
 from gradfold._training.weights import TrainedWeights
 
 _LOSSES_BY_TOKEN = ("cispo", "dapo", "vespo")
@@ -35,13 +36,6 @@ class Batches(Protocol):
     def __len__(self) -> int: ...
 
     def __getitem__(self, place: int, /) -> Any: ...
-
-
-def split(units: int, count: int) -> list[range]:
-    """Returns `count` consecutive shares of nearly equal size, or fewer if one would be empty."""
-    count = min(count, units)
-    ends = [number * units // count for number in range(count + 1)]
-    return [range(begin, end) for begin, end in itertools.pairwise(ends)]
 
 
 def has_independent_groups(trainer: Any) -> bool:

@@ -18,8 +18,8 @@ from transformers import TrainerCallback
 from transformers.trainer_utils import has_length
 
 from gradfold._elastic import outer_step_limits, torch_state
-from gradfold._trainer import checks, microbatches
-from gradfold._training import batch_norm
+from gradfold._trainer import checks
+from gradfold._training import batch_norm, step_batches
 from gradfold.local_steps import LocalSteps
 
 _USUAL_REPLICAS = 4
@@ -194,7 +194,7 @@ class OuterSteps:
             with self.local_steps.replica(index) as replica:
                 for step, batches in enumerate(self._steps, self._first_step):
                     state.global_step = step  # a loss may have a schedule of its own
-                    shares = microbatches.split(len(batches), self.replicas)
+                    shares = step_batches.split(len(batches), self.replicas)
                     loss = compute(step, batches, shares[index]) if index < len(shares) else None
                     if loss is not None:
                         losses.append(loss)

@@ -26,6 +26,7 @@ NON_FINITE = "GRADFOLD_NON_FINITE"
 ROUNDING = "GRADFOLD_ROUNDING"
 MICROBATCHES = "GRADFOLD_MICROBATCHES"
 LOCAL_STEPS = "GRADFOLD_LOCAL_STEPS"
+BACKGROUND_PUSH = "GRADFOLD_BACKGROUND_PUSH"
 
 
 def count(name: str) -> int | None:
@@ -36,3 +37,13 @@ def count(name: str) -> int | None:
     if not text.isdecimal() or int(text) < 1:
         raise ValueError(f"{name} is '{text}', but must be a whole number of at least 1")
     return int(text)
+
+
+def switch(name: str, default: bool) -> bool:
+    """Raises ValueError unless the variable is 0, 1, empty or unset."""
+    text = os.environ.get(name)
+    if not text:
+        return default
+    if text not in ("0", "1"):
+        raise ValueError(f"{name} is '{text}', but must be 0 or 1")
+    return text == "1"
