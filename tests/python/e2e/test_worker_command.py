@@ -678,10 +678,16 @@ for stage in "first", "second":
     steps = Steps(model, [torch.ones(1)] * 3, 3, {})
     for step in steps.until(2):
         note(stage)
-        while len(set(open(stage))) < 3:
+        must_meet = stage == "first" or step == 1
+        while must_meet and len(set(open(stage))) < 3:
             time.sleep(0.02)
         for batch in steps.batches():
             steps.backward(model(batch).sum())
+        note(f"{stage}-has-reporter")
+    # The second worker reaches the second job only after the first one has reported a step of it.
+    while os.path.exists("between") and not os.path.exists("second-has-reporter"):
+        time.sleep(0.02)
+    note("between")
 note("end")
 """
 
