@@ -10,7 +10,7 @@ import transformers
 STEPS, ROWS, ACCUMULATION = 7, 45, 5  # an epoch has 23 batches, and ends with a short step
 
 
-def _llava():
+def _llava(kind=transformers.LlavaForConditionalGeneration):
     """Divides its loss by the labels of the whole step."""
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1}
     sizes["num_attention_heads"] = 2
@@ -21,7 +21,7 @@ def _llava():
         image_token_index=0,
         image_seq_length=1,
     )
-    return transformers.LlavaForConditionalGeneration(config)
+    return kind(config)
 
 
 def _captioned_images():
@@ -76,6 +76,19 @@ def _add_term_in_hook(trainer):
     trainer.model.register_forward_hook(add_term)
 
 
+class _WithOwnLossFunction(transformers.LlavaForConditionalGeneration):
+    weight_of_term = 0.0
+
+    def loss_function(self, logits, **kwargs):
+        term = self.weight_of_term * logits.logsumexp(-1).square().mean()
+        return super().loss_function(logits=logits, **kwargs) + term
+
+
+class _RaiseWeightOfTerm(transformers.TrainerCallback):
+    def on_step_begin(self, args, state, control, model, **_):
+        model.weight_of_term = 0.05 * min(state.global_step, 2)
+
+
 def _lora():
     return peft.get_peft_model(_llava(), peft.LoraConfig(r=2, target_modules=["v_proj"]))
 
@@ -104,6 +117,13 @@ SCRIPTS = {
     ),
     "a term that grows from zero": ({"kind": _WithOwnTerm}, False),
     "such a term in a hook": ({"change": _add_term_in_hook}, False),
+    "such a term in a subclass of the model": (
+        {
+            "model": lambda: _llava(_WithOwnLossFunction),
+            "change": lambda trainer: trainer.add_callback(_RaiseWeightOfTerm()),
+        },
+        False,
+    ),
 }
 
 
