@@ -71,6 +71,28 @@ def _t5_trainer():
     )
 
 
+def _qwen_vl_trainer():
+    """The model keeps numbers of its last batch, which depend on the sizes of the images."""
+    torch.manual_seed(0)
+    text = {"vocab_size": 64, "hidden_size": 12, "intermediate_size": 8, "num_hidden_layers": 1}
+    text |= {"num_attention_heads": 2, "num_key_value_heads": 2, "use_cache": False}
+    text["rope_parameters"] = {"rope_type": "default", "mrope_section": [1, 1, 1]}
+    vision = {"depth": 1, "embed_dim": 8, "hidden_size": 12, "num_heads": 2, "patch_size": 1}
+    vision |= {"spatial_merge_size": 1, "temporal_patch_size": 1}
+    config = transformers.Qwen2VLConfig(text_config=text, vision_config=vision, image_token_id=0)
+
+    def collate(heights):
+        grids = torch.tensor([[1, height, 2] for height in heights])
+        tokens = torch.tensor([[5, *[0] * 2 * height, *range(2 * height, 8)] for height in heights])
+        batch = {"input_ids": tokens, "labels": tokens, "mm_token_type_ids": (tokens == 0).int()}
+        return batch | {"pixel_values": torch.ones(2 * sum(heights), 3), "image_grid_thw": grids}
+
+    heights = [1 + row % 3 for row in range(2 * BATCHES - 1)]
+    model = transformers.Qwen2VLForConditionalGeneration(config)
+    arguments = _arguments(remove_unused_columns=False)
+    return transformers.Trainer(model, arguments, collate, heights, heights)
+
+
 def _trl_trainer(kind, arguments, column, rows, **more):
     datasets.disable_progress_bars()
 
@@ -109,6 +131,7 @@ SHARED = {
         trl.SFTTrainer, _arguments(trl.SFTConfig), "text", 2 * BATCHES - 1
     ),
     "GRPO": _grpo_trainer,
+    "Qwen2-VL": _qwen_vl_trainer,
     "a subclass that calls the usual loop": lambda: _llama_trainer(_CallsTheUsualLoop),
     "persistent loader processes": lambda: _llama_trainer(
         dataloader_num_workers=1, dataloader_persistent_workers=True

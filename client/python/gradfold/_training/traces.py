@@ -49,8 +49,11 @@ def _is_code_of_script(value: object) -> bool:
     return data.is_of_script(value.__code__) and not str(value.__module__).startswith("gradfold.")
 
 
-def _is_about_hooks(key: object) -> bool:
-    """GRPO adds hooks in each generation: see findings/grpo_piles_up_hooks.sh."""
+def _is_harmless(key: object) -> bool:
+    """True for an attribute that a library changes in each batch, and that no later batch needs."""
+    if key == "rope_deltas":  # Qwen-VL and its relatives keep these only for one generation
+        return True
+    # GRPO adds hooks in each generation: see findings/grpo_piles_up_hooks.sh.
     return isinstance(key, str) and key.startswith("_") and "_hook" in key
 
 
@@ -59,11 +62,11 @@ def snapshot_of(searched: script.Script, function: object = None) -> Snapshot:
     snapshot: Snapshot = {}
     held = dict(searched.reachable())
     for path, value in held.items():
-        if not any(map(_is_about_hooks, path)):
+        if not any(map(_is_harmless, path)):
             children = script.children_of(value).items()
             name = searched.quoted(path) if path else "the Trainer"
             snapshot[name, path] = [
-                _describe(own) for key, own in children if not _is_about_hooks(key)
+                _describe(own) for key, own in children if not _is_harmless(key)
             ]
     # A method or a function may change global variables, and those of its closure.
     classes = dict.fromkeys(type(value) for value in held.values() if hasattr(value, "__dict__"))
