@@ -314,6 +314,8 @@ def with_steps(me, variant="loader"):
                 _map_with_factor(steps, validate, validation, 5)
             results = _map_with_factor(steps, validate, validation, 1)
         Path(f"evaluated-{step}").touch()
+        if step == 1:  # the next evaluation would replace results that the others still need
+            me.meet("evaluated-first")
         optimizer.param_groups[0]["lr"] = float(sum(own["loss"] for own in results)) / 100
         history[step] = repr(results)
     return history, model.weight.tolist(), seen
