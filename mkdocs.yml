@@ -51,6 +51,7 @@ nav:
       - recipes.md
       - trainer.md
       - script-rules.md
+      - gpus.md
       - one-machine.md
       - machines.md
       - slow-links.md
