@@ -3,7 +3,9 @@
 #include <string.h>
 
 enum {
-    EVENTS_SHOWN = 5
+    EVENTS_SHOWN = 5,
+    /* A job with more workers shows only the slowest one and those with a problem, and one event. */
+    WORKERS_SHOWN = 9
 };
 
 bool is_elastic_job(const json_t *job)
@@ -179,6 +181,16 @@ void print_elastic_jobs(FILE *out, const json_t *jobs, const json_t *rates)
     }
 }
 
+static bool is_behind(const json_t *job, const json_t *worker)
+{
+    return member_integer(worker, "step") + 1 < member_integer(job, "step");
+}
+
+static bool is_unresponsive(const json_t *worker)
+{
+    return json_is_true(json_object_get(worker, "unresponsive"));
+}
+
 static void print_live_worker(FILE *out, const json_t *job, const json_t *worker)
 {
     struct short_text activity = text_printf("%s", member_text(worker, "activity"));
@@ -188,11 +200,45 @@ static void print_live_worker(FILE *out, const json_t *job, const json_t *worker
             member_integer(worker, "microbatches_before"), member_us(worker, "microbatch_us").text,
             activity.text);
     print_clean(out, "  ", member_text(worker, "name"));
-    if (member_integer(worker, "step") + 1 < member_integer(job, "step"))
+    if (is_behind(job, worker))
         fprintf(out, ", at step %s", member_count(worker, "step").text);
-    if (json_is_true(json_object_get(worker, "unresponsive")))
+    if (is_unresponsive(worker))
         fprintf(out, ", unresponsive for %s", member_ms(worker, "silent_ms").text);
     fputc('\n', out);
+}
+
+static const json_t *slowest_of(const json_t *workers)
+{
+    const json_t *slowest = json_array_get(workers, 0);
+    for (size_t i = 1; i < json_array_size(workers); i++) {
+        const json_t *worker = json_array_get(workers, i);
+        if (member_integer(worker, "microbatch_us") > member_integer(slowest, "microbatch_us"))
+            slowest = worker;
+    }
+    return slowest;
+}
+
+static void print_live_workers(FILE *out, const json_t *job, const json_t *workers)
+{
+    const size_t n_listed = json_array_size(workers);
+    const json_t *slowest = slowest_of(workers);
+    size_t n_omitted = 0;
+    fprintf(out, "%13s  %11s  %12s  %-26s  WORKER OF %s\n", "MICRO-BATCHES", "STEP BEFORE",
+            "TIME FOR ONE", "ACTIVITY", member_text(job, "name"));
+    for (size_t i = 0; i < n_listed; i++) {
+        const json_t *worker = json_array_get(workers, i);
+        const bool has_problem = is_behind(job, worker) || is_unresponsive(worker);
+        if (n_listed <= WORKERS_SHOWN || has_problem || worker == slowest)
+            print_live_worker(out, job, worker);
+        else
+            n_omitted++;
+    }
+    if (n_omitted > 0)
+        fprintf(out, "... and %zu workers that keep up and are no slower. --json lists them\n",
+                n_omitted);
+    if (member_integer(job, "live_workers") > (long long)n_listed)
+        fprintf(out, "... and %lld more workers\n",
+                member_integer(job, "live_workers") - (long long)n_listed);
 }
 
 void print_elastic_step(FILE *out, const json_t *job)
@@ -204,7 +250,8 @@ void print_elastic_step(FILE *out, const json_t *job)
     const size_t n_events = json_array_size(events);
     if (json_array_size(open) + n_shown + n_events > 0)
         fputc('\n', out);
-    for (size_t i = n_events > EVENTS_SHOWN ? n_events - EVENTS_SHOWN : 0; i < n_events; i++) {
+    const size_t n_recent = n_shown > WORKERS_SHOWN ? 1 : EVENTS_SHOWN;
+    for (size_t i = n_events > n_recent ? n_events - n_recent : 0; i < n_events; i++) {
         const json_t *event = json_array_get(events, i);
         const struct short_text before = text_printf(
             "%s ago, %s: ", member_ms(event, "age_ms").text, member_text(event, "event"));
@@ -217,13 +264,6 @@ void print_elastic_step(FILE *out, const json_t *job)
         print_ranges(out, open);
         fputc('\n', out);
     }
-    if (n_shown == 0)
-        return;
-    fprintf(out, "%13s  %11s  %12s  %-26s  WORKER OF %s\n", "MICRO-BATCHES", "STEP BEFORE",
-            "TIME FOR ONE", "ACTIVITY", member_text(job, "name"));
-    for (size_t i = 0; i < n_shown; i++)
-        print_live_worker(out, job, json_array_get(workers, i));
-    if (member_integer(job, "live_workers") > (long long)n_shown)
-        fprintf(out, "... and %lld more workers\n",
-                member_integer(job, "live_workers") - (long long)n_shown);
+    if (n_shown > 0)
+        print_live_workers(out, job, workers);
 }

@@ -2,8 +2,11 @@
 
 #include <string.h>
 
+#include "base/servers.h"
+
 enum {
-    ABSENT_SHOWN = 3
+    ABSENT_SHOWN = 3,
+    WORKING_SHOWN = 8 /* more members that need no remark share one line */
 };
 
 static bool has_flag(const json_t *member, const char *key)
@@ -108,10 +111,17 @@ static size_t rank_among_absent(const json_t *members, size_t at)
     return rank;
 }
 
+static bool needs_no_remark(const json_t *member)
+{
+    const bool works = strcmp(member_text(member, "stage"), "working") == 0;
+    const bool answers = has_flag(member, "reached") && json_object_get(member, "error") == NULL;
+    return works && answers && !has_flag(member, "this_machine");
+}
+
 void member_list_print(FILE *out, const json_t *members)
 {
     int width = (int)strlen("MEMBER");
-    size_t n_absent = 0;
+    size_t n_absent = 0, n_working = 0;
     size_t i;
     json_t *member;
     if (json_array_size(members) == 0)
@@ -120,15 +130,18 @@ void member_list_print(FILE *out, const json_t *members)
     {
         const int n = (int)strlen(member_text(member, "address"));
         width = n > width ? n : width;
+        n_working += needs_no_remark(member);
     }
     fprintf(out, "\n%-*s  STATE\n", width, "MEMBER");
     json_array_foreach(members, i, member)
     {
-        if (has_flag(member, "present"))
-            print_member(out, member, width);
-        else
+        if (!has_flag(member, "present"))
             n_absent++;
+        else if (n_working <= WORKING_SHOWN || !needs_no_remark(member))
+            print_member(out, member, width);
     }
+    if (n_working > WORKING_SHOWN)
+        fprintf(out, "... and %zu more that are working. --json lists them\n", n_working);
     json_array_foreach(members, i, member)
     {
         if (!has_flag(member, "present") && rank_among_absent(members, i) < ABSENT_SHOWN)
@@ -136,4 +149,7 @@ void member_list_print(FILE *out, const json_t *members)
     }
     if (n_absent > ABSENT_SHOWN)
         fprintf(out, "... and %zu more that left or were lost\n", n_absent - ABSENT_SHOWN);
+    if (json_array_size(members) >= MEMBERS_MAX)
+        fprintf(out, "This list may be incomplete, because a machine knows at most %d members\n",
+                MEMBERS_MAX);
 }

@@ -8,6 +8,7 @@
 #include <string.h>
 
 #include "base/utf8.h"
+#include "tls/advice.h"
 
 /* One process runs one command. */
 static const char *current_command = NULL;
@@ -64,7 +65,8 @@ enum exit_status print_call(gf_code code, const gf_error *error, const char *job
         return STATUS_DONE;
     print_failure(STATUS_FAILED, "cannot %s '%s': %s: %s", verb, what, gf_code_name(code),
                   error->message[0] != '\0' ? error->message : gf_code_text(code));
-    for (size_t i = 0; i < sizeof hints / sizeof *hints; i++) {
+    const bool says_what_to_do = strstr(error->message, PROXY_LOGIN_ADVICE) != NULL;
+    for (size_t i = 0; !says_what_to_do && i < sizeof hints / sizeof *hints; i++) {
         if (hints[i].code != code || (hints[i].command != NULL && job == NULL))
             continue;
         if (hints[i].command != NULL)

@@ -9,6 +9,7 @@
 #pragma once
 
 #include "link/dial.h"
+#include "link/proxy_login.h"
 
 enum {
     HTTP_PROXY_LOGIN_BYTES_MAX = 3072 /* of "user:password"; some proxies take a JWT as password */
@@ -19,6 +20,7 @@ struct http_proxy {
     struct address address;
     char text[280];                                             /* "host:port", for messages */
     char authorization[HTTP_PROXY_LOGIN_BYTES_MAX / 3 * 4 + 1]; /* the login in Base64; "": none */
+    uint64_t login; /* its hash for link/proxy_login.h; 0: there is no login */
 
     struct dial dial;
     struct stream stream; /* open while the proxy's answer is awaited */
@@ -34,6 +36,9 @@ struct http_proxy *http_proxy_new(const char *url);
 
 /* NULL is allowed. */
 void http_proxy_free(struct http_proxy *proxy);
+
+/* Ask before each http_proxy_begin(). http_proxy_end() ends the turn. */
+enum login_turn http_proxy_take_turn(const struct http_proxy *proxy, uint64_t now_ms);
 
 /* Returns DIAL_WAITS, or DIAL_FAILED with the reason in `error`. */
 enum dial_progress http_proxy_begin(struct http_proxy *proxy, uint64_t now_ms, gf_error *error);

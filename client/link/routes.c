@@ -80,10 +80,20 @@ static enum dial_progress try_proxy(struct routes *routes, const struct address 
         progress = http_proxy_check(routes->proxy, address, now_ms, stream, error);
     } else if (now_ms >= routes->proxied.begin_ms) {
         http_proxy_end(routes->proxy);
-        progress = http_proxy_begin(routes->proxy, now_ms, error);
+        const enum login_turn turn = http_proxy_take_turn(routes->proxy, now_ms);
+        if (turn == LOGIN_MAY_BEGIN) {
+            progress = http_proxy_begin(routes->proxy, now_ms, error);
+        } else if (turn == LOGIN_IS_PAUSED && proxy_login_explain(error) != GF_OK) {
+            progress = DIAL_FAILED;
+        } else {
+            routes->proxied.begin_ms = now_ms + BOTH_CHECK_MS;
+            return DIAL_WAITS;
+        }
     } else {
         return DIAL_WAITS;
     }
+    if (progress == DIAL_FAILED)
+        http_proxy_end(routes->proxy);
     note_progress(&routes->proxied, progress, error, now_ms + PROXY_RETRY_MS);
     return progress;
 }

@@ -9,6 +9,9 @@
 
 enum {
     SERVERS_MAX = 64,
+    /* The members that a machine knows, with itself. That leaves room among its servers for the
+     * addresses of a join command. */
+    MEMBERS_MAX = 61,
     SERVER_TEXT_MAX = 300
 };
 

@@ -15,3 +15,5 @@
 #define TLS_IS_MISSING                   \
     "answers without TLS. " PROXY_ADVICE \
     ". Otherwise, the server has TLS turned off, or serves only its own machine"
+
+#define PROXY_LOGIN_ADVICE "Check the user and the password in https_proxy"

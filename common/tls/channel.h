@@ -35,6 +35,10 @@ MUST_USE int tls_wrap(struct stream *stream, SSL_CTX *context);
  * negative errno: it failed, and `error` says why. */
 MUST_USE int tls_handshake(struct stream *stream, struct error *error);
 
+/* After the handshake, copies the first bytes of the next record, which a read still gets. Returns
+ * their number, 0 at the end of the stream, or a negative errno such as -EAGAIN. */
+MUST_USE ssize_t tls_peek(struct stream *stream, void *to, size_t size);
+
 /* All bytes that TLS has made for the socket, with those of the handshake. */
 uint64_t tls_written_bytes(const struct stream *stream);
 

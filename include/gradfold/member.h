@@ -64,8 +64,8 @@ typedef struct gf_member_args {
     /* The user has supplied the secret. So other members may exist although the disk is empty, and
      * the secret may serve a further training. */
     bool has_given_secret;
-    /* A hash of the name of the workers' checkpoint folder. Equal numbers mean a shared folder.
-     * 0: there is none. */
+    /* A hash of the random id in the workers' checkpoint directory, or of a bucket's URL. Equal
+     * numbers mean a shared folder. 0: there is none. */
     uint64_t folder;
     bool continues_alone; /* the user says that no other member has a newer state */
 } gf_member_args;
@@ -93,6 +93,11 @@ typedef struct gf_member_status {
     /* Why a server refuses this machine, such as "HOST:PORT has a different key". "": none does. */
     const char *refusal;
     bool names_itself; /* an address of the join command leads to this machine's own server */
+    bool has_too_many_members; /* `others` has had no room for a member that was present */
+    bool
+        sees_result; /* of the servers that answer, the one that has come furthest has the result */
+    /* The answer with which the proxy of https_proxy refuses the login. "": it does not. */
+    const char *proxy_refusal;
 } gf_member_status;
 
 typedef struct gf_member gf_member;

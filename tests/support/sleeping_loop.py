@@ -1,9 +1,12 @@
 """A program with an elastic loop of its own, whose micro-batches only sleep, and its oracle.
 
-    sleeping_loop.py STEPS ELEMENTS SECONDS HURRY_FILE
+    sleeping_loop.py STEPS ELEMENTS SECONDS HURRY_FILE [MICROBATCHES GATE_FILE]
 
 Each micro-batch sleeps for SECONDS, unless HURRY_FILE exists. The program prints `step N TIME`
 after each step that is no replay, and `result HASH TIME` at the end. TIME is time.monotonic().
+
+With GATE_FILE, it prints `ready TIME` after its imports, and waits for that file. Its state then
+also has two moments, as with Adam, and it has no oracle.
 """
 
 import hashlib
@@ -48,23 +51,30 @@ def _report(text):
     os.write(sys.stdout.fileno(), f"{text} {time.monotonic():.3f}\n".encode())
 
 
-def _train(steps, elements, seconds, hurry_file):
+def _train(steps, elements, seconds, hurry_file, microbatches=MICROBATCHES, gate_file=None):
     import gradfold  # the tests import this file before they have chosen the C library
 
     noise, weights = _noise(elements), np.zeros(elements, np.float32)
     state = {"weights": weights}
+    if gate_file:
+        state["moments"] = np.zeros((2, elements), np.float32)
+        _report("ready")
+        while not os.path.exists(gate_file):
+            time.sleep(0.05)
     job = os.environ.get("GRADFOLD_JOB", JOB)
-    loop = gradfold.ElasticLoop(None, job, state, weights, MICROBATCHES, reduction="sum")
+    loop = gradfold.ElasticLoop(None, job, state, weights, int(microbatches), reduction="sum")
     for step in loop.steps(steps):
         for index in loop.microbatches():
             if not os.path.exists(hurry_file):
                 time.sleep(seconds)
             loop.push(index, _gradient(noise, weights, step, index))
         weights += loop.mean()
+        if gate_file:
+            state["moments"] += [weights, weights * weights]
         if not loop.is_replay:
             _report(f"step {step}")
     _report(f"result {_hash(weights)}")
 
 
 if __name__ == "__main__":
-    _train(int(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), sys.argv[4])
+    _train(int(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), *sys.argv[4:])

@@ -29,6 +29,7 @@ struct coordination {
     struct state_position base; /* the state before its first step */
     uint32_t servers[LIMIT_SERVERS];
     size_t n_servers;
+    size_t most_servers;    /* of this placement and all earlier ones, with the coordinator */
     uint64_t dropped_steps; /* steps after `base` that the job had done before */
     bool is_by_choice;      /* the old placement could have gone on, but other servers are better */
     bool has_part;          /* a worker has created the gradient part */

@@ -1,4 +1,4 @@
-# Tests http_proxy.c, routes.c.
+# Tests http_proxy.c, proxy_login.c, routes.c.
 """A machine whose only way out is Debian's tinyproxy, on the router of a cluster."""
 
 import contextlib
@@ -130,6 +130,13 @@ def test_an_error_says_why_the_proxy_fails_and_hides_the_password(pinger, proxy,
     assert "secret" not in output
 
 
+def test_a_wrong_password_is_sent_once_and_gets_no_advice_about_the_server(pinger, proxy):
+    block_direct_route(pinger.machine, DIRECT_ROUTES["refuses"])
+    _, output = pinger.ping(proxy_url("wrong"))
+    assert "Check the user and the password" in output and "start gradfoldd" not in output
+    assert 1 <= proxy.output().count("CONNECT 10.") <= 2  # a second one may follow after 5 s
+
+
 def test_neither_a_plain_connection_nor_one_to_loopback_uses_the_proxy(pinger, proxy):
     block_direct_route(pinger.machine, DIRECT_ROUTES["refuses"])
     assert not pinger.ping(proxy_url(), "GRADFOLD_INSECURE=1")[0]
@@ -169,3 +176,13 @@ def test_status_uses_the_proxy_like_a_worker(cluster, proxy, action):
         for url in proxy_url("wrong@secret"), "http://alice:wrong@secret@[/":
             has_answer, output = pinger.ping(url, verb="status")
             assert not has_answer and "proxy of https_proxy" in output and "secret" not in output
+
+
+@pytest.mark.slow
+def test_a_machine_with_a_wrong_password_says_so_and_pauses(cluster, proxy):
+    members, behind = cluster.start([cluster.add() for _ in range(3)]), cluster.add()
+    block_direct_route(behind, DIRECT_ROUTES["refuses"])
+    behind.run([f"https_proxy={proxy_url('old')}", *members[0].asked_join_command()])
+    behind.wait_for("it answers 'HTTP/1.0 40.*The next login follows after 5 s")
+    behind.wait_for("The next login follows after 30 s")
+    assert proxy.output().count("CONNECT 10.") <= 3

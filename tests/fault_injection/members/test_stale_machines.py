@@ -122,6 +122,26 @@ def test_a_checkpoint_folder_that_the_others_lack_proves_nothing(cluster, tmp_pa
     expect_no_training(stale)
 
 
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_one_path_is_a_shared_folder_only_if_it_has_one_id(cluster, tmp_path, is_shared):
+    stale, other, path = cluster.add(), cluster.add(), tmp_path / "checkpoints"
+    path.mkdir()
+    mount = f'mkdir -p own && mount --bind own {path} && exec env "$@"'
+    prefix = [] if is_shared else ["unshare", "--mount", "sh", "-c", mount, "sh"]
+    stale.run([*prefix, *cluster.first_command("--checkpoint-dir", f"file://{path}")]).train()
+    other.run([*prefix, *stale.printed_join_command()]).train(6)
+    assert ("is not shared with the machines at" in other.output()) != is_shared
+    stale.kill()
+    finish_on(cluster, other)
+    stale.run(stale.words)
+    if is_shared:
+        finish_on(cluster, stale)
+        assert not stale.step_times()
+    else:
+        stale.wait_for(f"{WAITS}.*The machines at {other.endpoint} took part")
+        expect_no_training(stale)
+
+
 @pytest.mark.parametrize("is_finished", [True, False], ids=["finished", "unfinished"])
 def test_a_new_join_command_that_reaches_nobody_leaves_an_earlier_job_alone(cluster, is_finished):
     old, new = cluster.add(), cluster.add()

@@ -82,6 +82,18 @@ class MemberStatus(Case):
         self.assertEqual((len(status["members"]), status["jobs"][0]["step"]), (9, 5))
         self.assertIn("step 5 of 1,000", self.output("top", "--interval=50ms"))
 
+    def test_many_working_members_share_a_line_and_a_full_list_may_be_incomplete(self):
+        healthy = address_of(self.start_server())
+        others = [member(2 + i, healthy) for i in range(59)]
+        self.know(*others[:31], member(99, "nat:1", is_reached=False))
+        text = self.output("status")
+        self.assertRegex(text, r"nat:1 +working, only as a worker.*\n... and 31 more that are work")
+        self.assertNotIn("incomplete", text)
+        self.know(*others, member(99, "nat:1", is_reached=False))
+        self.assertIn(
+            "may be incomplete, because a machine knows at most 61", self.output("status")
+        )
+
     def test_members_that_hang_cost_one_timeout_together(self):
         holes = [self.enterContext(socket.create_server(("127.0.0.1", 0))) for _ in range(10)]
         self.know(*[member(2 + i, "%s:%d" % h.getsockname()) for i, h in enumerate(holes)])

@@ -6,6 +6,7 @@ import json
 import pathlib
 import socket
 import subprocess
+import time
 import types
 import unittest
 
@@ -18,17 +19,11 @@ from test_tls import SecureConnection, SecureServer, any_server
 from test_tokens import narrow
 
 
-def http_context():
-    context = any_server()
-    context.set_alpn_protocols(["h2", "http/1.1"])
-    return context
-
-
 def get(server, path, token=None, secure=True, **headers):
     """Returns the status and the body of a page from the port for workers."""
     address = ("127.0.0.1", server.address[1])
     if secure:
-        client = http.client.HTTPSConnection(*address, context=http_context(), timeout=20)
+        client = http.client.HTTPSConnection(*address, context=any_server(), timeout=20)
     else:
         client = http.client.HTTPConnection(*address, timeout=20)
     if token:
@@ -68,6 +63,26 @@ class WithCredentials(unittest.TestCase):
         reader = narrow(server.token(), "role=reader")
         self.assertEqual(client.call("hello", protocol=1, token=reader).code, wire.OK)
         self.assertEqual(client.call("delete_job", job="a").code, wire.PERMISSION_DENIED)
+
+    def test_https_works_with_and_without_alpn_and_needs_a_token(self):
+        server = self.start()
+        for protocols in [], ["h2", "http/1.1"]:
+            context = any_server()
+            if protocols:
+                context.set_alpn_protocols(protocols)
+            with_token = {"Authorization": f"Bearer {server.token()}"}
+            requests = [("GET", {}), ("GET", with_token), ("DELETE", with_token), ("PATCH", {})]
+            statuses = []
+            for method, headers in requests:
+                client = http.client.HTTPSConnection(
+                    "127.0.0.1", server.address[1], context=context
+                )
+                self.addCleanup(client.close)
+                client.connect()
+                time.sleep(0.05)  # the request comes after the server has ended the handshake
+                client.request(method, "/v1/jobs", headers=headers)
+                statuses.append(client.getresponse().status)
+            self.assertEqual(statuses, [401, 200, 405, 405])
 
     def test_the_unix_socket_and_the_extra_address_need_no_token(self):
         server = self.start()
@@ -114,7 +129,7 @@ class WithCredentials(unittest.TestCase):
         before = server.held()
         workers = [server.connect() for _ in range(8)]  # further clients go to the second loop
         silent = [
-            http_context().wrap_socket(socket.create_connection(server.address)) for _ in range(150)
+            any_server().wrap_socket(socket.create_connection(server.address)) for _ in range(150)
         ]
         self.assertEqual(get(server, "/v1/jobs", server.token())[0], 200)
         workers.append(server.connect())

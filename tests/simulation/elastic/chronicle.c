@@ -936,7 +936,9 @@ static void play_with_fixed_servers(void)
 static void *chronicle_main(void *data)
 {
     (void)data;
-    if (world.seed % 6 == 0)
+    if (world.seed >= FIRST_CROWD_SEED)
+        machines_play_crowd();
+    else if (world.seed % 6 == 0)
         machines_play();
     else if (world.seed % 12 == 4)
         machines_play_returns();
@@ -952,8 +954,8 @@ static void *chronicle_main(void *data)
 
 static void world_plan(void)
 {
-    world.n_hosts = any_below(8) == 0 ? 1 : 2 + (unsigned)any_below(HOSTS_MAX - 1);
-    world.n_trainers = 1 + (unsigned)any_below(TRAINERS_MAX);
+    world.n_hosts = any_below(8) == 0 ? 1 : 2 + (unsigned)any_below(USUAL_HOSTS_MAX - 1);
+    world.n_trainers = 1 + (unsigned)any_below(USUAL_TRAINERS_MAX);
     const bool has_slow_links = any_below(3) == 0; /* then shares have several micro-batches */
     world.microbatches = (has_slow_links ? 5 : 1) + (uint32_t)any_below(8);
     world.checkpoint_every = any_below(2) == 0 ? 0 : 1 + (uint32_t)any_below(5);
@@ -974,7 +976,8 @@ static void world_plan(void)
                           world.microbatches;
     world.stops_at_zeros = any_below(2) == 0;
     world.evaluation_time = any_below(3) == 0 ? time / 2 : 0;
-    for (unsigned machine = 0; machine <= USER; machine++) {
+    for (unsigned i = 0; i <= USUAL_TRAINERS_MAX; i++) {
+        const unsigned machine = i < USUAL_TRAINERS_MAX ? i : USER;
         world.latency[machine] = 50 + any_below(any_below(3) == 0 ? 40 * MS : MS);
         world.bytes_per_second[machine] = any_below(4) == 0 ? 1000000 : 100000000;
         if (has_slow_links)

@@ -381,7 +381,8 @@ static void host_on_tick(struct timer *timer)
 
 void host_start(struct host *host)
 {
-    struct core_config config = rig_config_of(MEMORY_BYTES);
+    struct core_config config =
+        rig_config_of(host->memory_bytes != 0 ? host->memory_bytes : MEMORY_BYTES);
     struct rig *rig = host->rig = malloc(sizeof *rig);
     struct error error;
     config.records = true;

@@ -9,7 +9,8 @@
  * 3. All machines must end with the result, and soon after it.
  * 4. A machine that was away at the end comes back. It must not train.
  *
- * Other histories have one of the plots in which machines return with a stale disk.
+ * Other histories have one of the plots in which machines return with a stale disk. In a *crowd*, six
+ * to twelve machines start, stop and restart together, and no link may carry the load of all.
  *
  * Beside the promises of promises.c, the job has only one run. After a SIGTERM, all workers use the
  * same coordinator, and none that was on time loses a mean. Each command that ends with status 0 has
@@ -223,7 +224,7 @@ static void *command_main(void *data)
         gf_error error;
         const gf_code code = gf_member_poll(member, departure, &status, &error);
         machine->is_refused = code == GF_CONFLICT && machine->record.secret != machine->secret;
-        if (machine->is_refused)
+        if (machine->is_refused || (world.is_too_large && code != GF_OK))
             break;
         if (code != GF_OK)
             broken("machine %u is refused: %s", machine->number, error.message);
@@ -514,18 +515,12 @@ static void play_faults(void)
 
 /* -- A history -- */
 
-static void plan_machines(void)
+static void set_up_machines(void)
 {
     world.has_members = true;
-    world.n_trainers = world.n_hosts = 2 + (unsigned)any_below(HOSTS_MAX - 1);
-    world.microbatches = 2 * world.n_hosts + (uint32_t)any_below(4);
     world.steps = STEPS_MAX;
-    world.elements = 30000 + any_below(4000); /* enough chunks for all servers */
     world.stops_at_zeros = false;
     world.evaluation_time = 0;
-    behind_nat = any_below(3) == 0 ? 1 + (unsigned)any_below(world.n_hosts - 1) : NOBODY;
-    with_slow_link = any_below(4) == 0 ? (unsigned)any_below(world.n_hosts) : NOBODY;
-    has_stragglers = any_below(2) == 0;
     memset(world.listeners, 0, sizeof world.listeners);
     for (unsigned i = 0; i < world.n_hosts; i++)
         machines[i].number = world.hosts[i].number = i;
@@ -545,6 +540,17 @@ static void plan_machines(void)
     }
     tell("%u members; %u is behind NAT, and %u has a slow link", world.n_hosts, behind_nat,
          with_slow_link);
+}
+
+static void plan_machines(void)
+{
+    world.n_trainers = world.n_hosts = 2 + (unsigned)any_below(USUAL_HOSTS_MAX - 1);
+    world.microbatches = 2 * world.n_hosts + (uint32_t)any_below(4);
+    world.elements = 30000 + any_below(4000); /* enough chunks for all servers */
+    behind_nat = any_below(3) == 0 ? 1 + (unsigned)any_below(world.n_hosts - 1) : NOBODY;
+    with_slow_link = any_below(4) == 0 ? (unsigned)any_below(world.n_hosts) : NOBODY;
+    has_stragglers = any_below(2) == 0;
+    set_up_machines();
 }
 
 /* The join commands may come before the first command, and their workers before the first one. */
@@ -627,6 +633,161 @@ void machines_play(void)
     kill_machine(stale, false);
     check_end();
     check_stale_machine_waits(stale);
+}
+
+/* -- A crowd -- */
+
+static void plan_crowd(void)
+{
+    world.n_trainers = world.n_hosts = any_below(2) == 0 ? HOSTS_MAX : 6 + (unsigned)any_below(6);
+    world.microbatches = 2 * world.n_hosts;
+    world.elements = 125000; /* enough chunks for all servers */
+    world.checkpoint_every = 0;
+    world.calls_finish = false;
+    behind_nat = with_slow_link = NOBODY;
+    has_stragglers = true; /* a server's trial may cost a mean */
+    for (unsigned i = 0; i < world.n_hosts; i++)
+        world.latency[i] = 50 + any_below(MS);
+    set_up_machines();
+    machine_each (machine) {
+        world.microbatch_time[machine->number] = SECOND;
+        machine->loading_time = 8 * SECOND + any_below(200 * MS); /* they meet meanwhile */
+        if (machine != machines)
+            snprintf(machine->line, sizeof machine->line, ",%s", machines[0].address);
+    }
+}
+
+static void start_all(void)
+{
+    memset(world.sent_bytes, 0, sizeof world.sent_bytes);
+    machine_each (machine)
+        start_command(machine);
+}
+
+/* In gradients, which have the size of the state. */
+static double most_sent(void)
+{
+    uint64_t bytes = 0;
+    machine_each (machine)
+        bytes = MAX(bytes, world.sent_bytes[machine->number]);
+    return (double)bytes / (4.0 * (double)world.elements);
+}
+
+static void await_step_of_first(uint64_t step)
+{
+    for (const uint64_t end = virtual_now() + PATIENCE; furthest_step() < step; task_sleep(20 * MS))
+        if (virtual_now() > end)
+            broken("no progress: no machine has step %" PRIu64, step);
+}
+
+/* Call it after start_all(). The second step must have all servers. */
+static void check_servers_share_soon(uint64_t first_step)
+{
+    await_step_of_first(first_step + 2);
+    machine_each (machine)
+        if (!host_is_in_use(host_of(machine)))
+            broken("one link: server %u is unused in the second step", machine->number);
+}
+
+/* The machines have the state in their memory, and at the restart on their disks. So a link carries
+ * only the rest of a step, and the vote's upload. Returns the step that all servers have saved. */
+static uint64_t check_crowd_leaves_in_parallel(void)
+{
+    task_sleep(any_below(3 * SECOND));
+    memset(world.sent_bytes, 0, sizeof world.sent_bytes);
+    /* A worker that left before these announcements would expect the job to go on, and copy nothing. */
+    machine_each (machine)
+        machine->is_leaving = true;
+    task_sleep(500 * MS);
+    machine_each (machine)
+        send_sigterm(machine);
+    machine_each (machine)
+        while (runs_worker(machine))
+            task_sleep(100 * MS);
+    const uint64_t step = furthest_step();
+    bool have_left_together = true; /* else an early saver has served those still in their step */
+    machine_each (machine) {
+        have_left_together &= worker_of(machine)->step == step;
+        if (host_of(machine)->rig != NULL && host_of(machine)->held_step != step)
+            broken("lost steps: server %u lacks the last checkpoint", machine->number);
+    }
+    tell("the busiest link has sent %.1f gradients after SIGTERM", most_sent());
+    if (have_left_together && most_sent() > 7)
+        broken("one link: a machine has sent %.1f gradients after SIGTERM", most_sent());
+    machine_each (machine)
+        await_end_of(machine, PATIENCE);
+    return step;
+}
+
+static void check_crowd_loads_from_own_disks(void)
+{
+    machine_each (machine)
+        while (worker_of(machine) == NULL || worker_of(machine)->run == 0)
+            task_sleep(10 * MS);
+    tell("the busiest link has sent %.1f gradients until all have the state", most_sent());
+    if (most_sent() > 2.5)
+        broken("one link: a machine has sent %.1f states in a restart", most_sent());
+}
+
+/* The machine's first packets to the coordinator are lost, for less than the timeout. */
+static void check_late_joiner_moves_nobody(void)
+{
+    const struct host *coordinator = leading_host();
+    struct machine *joiner = &machines[(coordinator->number + 1) % world.n_hosts];
+    send_sigterm(joiner);
+    await_end_of(joiner, PATIENCE);
+    erase_disk(joiner);
+    paste_line(joiner);
+    joiner->loading_time = 3 * SECOND;
+    cut_paths(joiner->number, coordinator->number, 1);
+    start_command(joiner);
+    while (worker_of(joiner) == NULL && furthest_step() + 12 < world.steps)
+        task_sleep(20 * MS);
+    task_sleep(2 * SECOND);
+    cut_paths(joiner->number, coordinator->number, -1);
+    await_step_of_all(furthest_step() + 6);
+    joiner->loading_time = machines[coordinator->number].loading_time;
+    if (leading_host() != coordinator)
+        broken("needless move: machine %u has moved the whole job", joiner->number);
+}
+
+/* The job would fit on all servers together, but could not recover from the loss of most of them. */
+static void play_crowd_with_too_little_memory(void)
+{
+    world.is_too_large = true;
+    must(setenv("GRADFOLD_PUSH_ALONE", "1", 1) == 0);
+    machine_each (machine)
+        host_of(machine)->memory_bytes = 7 * 4 * world.elements;
+    start_all();
+    for (const uint64_t end = virtual_now() + 60 * SECOND; virtual_now() < end; task_sleep(SECOND))
+        if (furthest_step() > 0)
+            broken("too large: the job trains, although it fits on no single server");
+    machine_each (machine)
+        if (runs_command(machine) && runs_worker(machine))
+            broken("no progress: machine %u is not refused", machine->number);
+}
+
+void machines_play_crowd(void)
+{
+    plan_crowd();
+    if (world.seed % 8 == 7) {
+        play_crowd_with_too_little_memory();
+        return;
+    }
+    start_all();
+    check_servers_share_soon(0);
+    world.kept_run = host_run(leading_host());
+    await_step_of_all(5);
+    if (world.seed % 2 == 0) /* after a restart, the coordinator would win each tie anyway */
+        check_late_joiner_moves_nobody();
+    const uint64_t saved_step = check_crowd_leaves_in_parallel();
+    start_all();
+    check_crowd_loads_from_own_disks();
+    check_servers_share_soon(saved_step);
+    machine_each (machine)
+        machine->loading_time = 0;
+    play_faults();
+    check_end();
 }
 
 /* -- Plots in which machines return with a stale disk -- */

@@ -13,7 +13,7 @@ enum {
 void prefetch_load(gf_loop *loop, unsigned machine, uint32_t index, gf_forecast *expected)
 {
     const uint32_t loaders = (uint32_t)((world.seed + machine) % 4);
-    if (world.seed < FIRST_PREFETCHING_SEED || loaders == 0)
+    if (world.seed < FIRST_PREFETCHING_SEED || world.seed >= FIRST_CROWD_SEED || loaders == 0)
         return;
     const uint64_t load_time = world.has_exact_times ? 0 : 2 * world.microbatch_time[machine];
     const bool is_prefetched = expected->part_begin <= index && index < expected->part_end;

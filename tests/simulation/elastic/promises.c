@@ -19,6 +19,7 @@
 #include <sys/param.h>
 
 #include "core/elastic/elastic_job.h"
+#include "core/elastic/presence.h"
 #include "core/state.h"
 #include "elastic/loop_job.h"
 #include "world.h"
@@ -149,6 +150,8 @@ void promise_failure(const struct trainer *trainer, const gf_error *error)
 {
     const bool has_nothing = trainer->step == 0 || facts_of(trainer->run)->is_superseded;
     tell("worker %u ends: %s", trainer->process->number, error->message);
+    if (world.is_too_large && trainer->step == 0)
+        return;
     if (error->code == GF_NOT_FOUND && world.n_deletions > 0 &&
         strstr(error->message, "deleted") != NULL)
         return;
@@ -297,6 +300,13 @@ void promise_deletions_spread(void)
     }
 }
 
+/* When the last worker ended, a second ago, the server could not tell that one from a slow one. */
+static bool is_kept_for_vanished_worker(const struct elastic_job *elastic, const struct part *part)
+{
+    const uint64_t end_ms = (virtual_now() - 2 * SECOND) / MS;
+    return part->placement.id != 0 && presence_names_placement(elastic, part->placement.id, end_ms);
+}
+
 void promise_tidy_hosts(void)
 {
     for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
@@ -305,7 +315,8 @@ void promise_tidy_hosts(void)
             broken("stale part: server %u lacks the last checkpoint", host->number);
         const struct job *job = elastic->part->job;
         for (const struct part *part = NULL; (part = job_next_part(job, part)) != NULL;)
-            if (part != elastic->part && part != elastic_job_gradients(elastic))
+            if (part != elastic->part && part != elastic_job_gradients(elastic) &&
+                !is_kept_for_vanished_worker(elastic, part))
                 broken("stale part: server %u keeps '%s'", host->number, part->name);
     }
 }
