@@ -694,6 +694,7 @@ static void check_servers_share_soon(uint64_t first_step)
 static uint64_t check_crowd_leaves_in_parallel(void)
 {
     task_sleep(any_below(3 * SECOND));
+    const unsigned n_placements = world.n_placements;
     memset(world.sent_bytes, 0, sizeof world.sent_bytes);
     /* A worker that left before these announcements would expect the job to go on, and copy nothing. */
     machine_each (machine)
@@ -712,21 +713,36 @@ static uint64_t check_crowd_leaves_in_parallel(void)
             broken("lost steps: server %u lacks the last checkpoint", machine->number);
     }
     tell("the busiest link has sent %.1f gradients after SIGTERM", most_sent());
-    if (have_left_together && most_sent() > 7)
+    /* A step that begins between two announcements moves to the servers that seem to stay. */
+    const bool has_moved = world.n_placements > n_placements;
+    if (have_left_together && !has_moved && most_sent() > 7)
         broken("one link: a machine has sent %.1f gradients after SIGTERM", most_sent());
     machine_each (machine)
         await_end_of(machine, PATIENCE);
     return step;
 }
 
-static void check_crowd_loads_from_own_disks(void)
+static bool has_any_computed(uint64_t step)
 {
     machine_each (machine)
-        while (worker_of(machine) == NULL || worker_of(machine)->run == 0)
-            task_sleep(10 * MS);
-    tell("the busiest link has sent %.1f gradients until all have the state", most_sent());
-    if (most_sent() > 2.5)
-        broken("one link: a machine has sent %.1f states in a restart", most_sent());
+        if (world.computed[step][machine->number] > 0)
+            return true;
+    return false;
+}
+
+/* Most workers have loaded the state before the first gradient travels. */
+static void check_crowd_loads_from_own_disks(uint64_t step)
+{
+    double sent = 0;
+    memset(world.computed[step], 0, sizeof world.computed[step]);
+    for (const uint64_t end = virtual_now() + PATIENCE; !has_any_computed(step);
+         task_sleep(10 * MS)) {
+        if (virtual_now() > end)
+            broken("no progress: nobody computes after the restart");
+        sent = most_sent();
+    }
+    if (sent > 2.5)
+        broken("one link: a machine has sent %.1f states in a restart", sent);
 }
 
 /* The machine's first packets to the coordinator are lost, for less than the timeout. */
@@ -782,7 +798,7 @@ void machines_play_crowd(void)
         check_late_joiner_moves_nobody();
     const uint64_t saved_step = check_crowd_leaves_in_parallel();
     start_all();
-    check_crowd_loads_from_own_disks();
+    check_crowd_loads_from_own_disks(saved_step);
     check_servers_share_soon(saved_step);
     machine_each (machine)
         machine->loading_time = 0;
