@@ -3,6 +3,7 @@
 Each function runs in a process with the stand-in, which fails the test after a race of two streams.
 """
 
+import atexit
 import collections
 import logging
 import os
@@ -313,6 +314,28 @@ def fail_in_the_program(_):
 
 def test_an_exception_of_the_program_ends_the_thread():
     call(fail_in_the_program)
+
+
+def exit_during_a_push(_):
+    """Returns the number of gradfold's exit handlers for pushes, and whether a thread is left."""
+    handlers, register, threads = [], atexit.register, record_threads()
+
+    def note_handler(handler):
+        if handler.__module__ == background_push.__name__:
+            handlers.append(handler)
+        return register(handler)
+
+    atexit.register = note_handler
+    train("job")
+    waiting = BackgroundPush(0, set(), lambda: waiting.call_in_program(nothing), None)
+    waiting.start()
+    for handler in handlers:
+        handler()
+    return len(handlers), any(thread.is_alive() for thread in threads)
+
+
+def test_one_exit_handler_ends_the_thread_of_any_push():
+    assert call(exit_during_a_push) == (1, False)
 
 
 def skip_a_push(_):
