@@ -10,6 +10,7 @@
 #include <stdint.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/socket.h>
 #include <unistd.h>
 
 #include <cmocka.h>
@@ -318,6 +319,21 @@ static void a_changed_byte_is_an_error(void **state)
     close(relay[1]);
 }
 
+static void a_handshake_that_cannot_send_says_why(void **state)
+{
+    struct fixture *f = *state;
+    struct error error = {0};
+    int fds[2];
+    assert_int_equal(socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK, 0, fds), 0);
+    struct stream client = stream_of(&transport_tcp, fds[0]);
+    assert_int_equal(trust_begin(f->trust, &client, "localhost"), 0);
+    assert_int_equal(shutdown(fds[1], SHUT_RD), 0);
+    assert_int_equal(tls_handshake(&client, &error), -EPIPE);
+    assert_non_null(strstr(error.message, strerror(EPIPE)));
+    client.transport->close(&client);
+    close(fds[1]);
+}
+
 #define TEST(name) cmocka_unit_test_setup_teardown(name, setup, teardown)
 
 int main(void)
@@ -338,6 +354,7 @@ int main(void)
         TEST(a_full_socket_delays_the_end),
         TEST(an_end_without_notice_is_an_error),
         TEST(a_changed_byte_is_an_error),
+        TEST(a_handshake_that_cannot_send_says_why),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
