@@ -24,6 +24,22 @@ static struct login_state {
     char answer[320];
 } state;
 
+static void login_lock_acquire(void)
+{
+    pthread_mutex_lock(&lock);
+}
+
+static void login_lock_release(void)
+{
+    pthread_mutex_unlock(&lock);
+}
+
+/* Otherwise, a child could inherit the lock from a thread that the child lacks. */
+__attribute__((constructor)) static void login_watch_forks(void)
+{
+    pthread_atfork(login_lock_acquire, login_lock_release, login_lock_release);
+}
+
 static enum login_turn decide_on_turn(const void *attempt, uint64_t now_ms)
 {
     if (state.is_accepted)
