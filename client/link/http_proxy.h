@@ -22,6 +22,7 @@ struct http_proxy {
     char authorization[HTTP_PROXY_LOGIN_BYTES_MAX / 3 * 4 + 1]; /* the login in Base64; "": none */
     uint64_t login; /* its hash for link/proxy_login.h; 0: there is no login */
 
+    uint64_t begun_ms; /* when the current attempt began */
     struct dial dial;
     struct stream stream; /* open while the proxy's answer is awaited */
     uint64_t answer_deadline_ms;

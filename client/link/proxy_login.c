@@ -8,6 +8,7 @@
 
 enum {
     TURN_MS = 1000,
+    REFUSAL_MS_MAX = 4000, /* an answer also seems slow if no thread has polled for it */
     PAUSES = 3
 };
 
@@ -19,6 +20,7 @@ static struct login_state {
     bool is_accepted;
     unsigned refusals; /* since the last success. Those during a pause do not count */
     uint64_t paused_until_ms;
+    uint64_t refusal_ms; /* how long the proxy took for the last refusal that counts */
     const void *attempt; /* that has the turn; NULL: none */
     uint64_t turn_ends_ms;
     char answer[320];
@@ -49,7 +51,7 @@ static enum login_turn decide_on_turn(const void *attempt, uint64_t now_ms)
     if (state.attempt != NULL && now_ms < state.turn_ends_ms)
         return LOGIN_MUST_WAIT;
     state.attempt = attempt;
-    state.turn_ends_ms = now_ms + TURN_MS;
+    state.turn_ends_ms = now_ms + state.refusal_ms + TURN_MS;
     return LOGIN_MAY_BEGIN;
 }
 
@@ -84,12 +86,14 @@ static unsigned current_pause_s(void)
     return pauses_s[MIN(state.refusals, PAUSES) - 1];
 }
 
-void proxy_login_note_refusal(uint64_t login, const char *answer, uint64_t now_ms)
+void proxy_login_note_refusal(uint64_t login, const char *answer, uint64_t begun_ms,
+                              uint64_t now_ms)
 {
     pthread_mutex_lock(&lock);
     if (login == state.login && now_ms >= state.paused_until_ms) {
         state.is_accepted = false;
         state.refusals++;
+        state.refusal_ms = MIN(now_ms - begun_ms, REFUSAL_MS_MAX);
         state.paused_until_ms = now_ms + UINT64_C(1000) * current_pause_s();
         snprintf(state.answer, sizeof state.answer, "%s", answer);
     }

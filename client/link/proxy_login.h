@@ -5,8 +5,8 @@
  *   2. After a refusal, none does for 5 s. Further refusals pause for 30 s, and then for 5 minutes.
  *   3. An accepted login ends the pause and the limit, so one mistaken refusal costs only 5 s.
  *
- * A proxy refuses a login at once, but is silent for long if the server is lost. So an attempt keeps
- * the other ones waiting for at most a second. */
+ * A proxy is silent for long if the server is lost. So an attempt keeps the other ones waiting for at
+ * most a second. Some proxies delay their refusals, so the time of the last one is added to that. */
 #pragma once
 
 #include <stdint.h>
@@ -29,8 +29,10 @@ void proxy_login_end_turn(const void *attempt);
 
 void proxy_login_note_success(uint64_t login);
 
-/* answer: a whole sentence without a full stop, which must not contain the password */
-void proxy_login_note_refusal(uint64_t login, const char *answer, uint64_t now_ms);
+/* answer: a whole sentence without a full stop, which must not contain the password
+ * begun_ms: when the attempt began */
+void proxy_login_note_refusal(uint64_t login, const char *answer, uint64_t begun_ms,
+                              uint64_t now_ms);
 
 /* Returns GF_OK and an empty message unless the proxy has refused the last login. */
 gf_code proxy_login_explain(gf_error *error);

@@ -118,6 +118,9 @@ static enum dial_progress try_both(struct routes *routes, const struct address *
     }
     if (routes->direct.failure.code == GF_OK || routes->proxied.failure.code == GF_OK)
         return DIAL_WAITS;
+    /* A second attempt may have sent its login. Its refusal must be seen, or no pause follows. */
+    if (routes->proxied.is_running)
+        return DIAL_WAITS;
     routes_explain(routes, error);
     return DIAL_FAILED;
 }
