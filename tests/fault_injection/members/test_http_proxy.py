@@ -3,6 +3,7 @@
 
 import contextlib
 import shutil
+import sys
 
 import network
 import pytest
@@ -135,6 +136,16 @@ def test_a_wrong_password_is_sent_once_and_gets_no_advice_about_the_server(pinge
     _, output = pinger.ping(proxy_url("wrong"))
     assert "Check the user and the password" in output and "start gradfoldd" not in output
     assert 1 <= proxy.output().count("CONNECT 10.") <= 2  # a second one may follow after 5 s
+
+
+def test_python_gives_no_advice_about_the_server_for_a_wrong_password(pinger, proxy):
+    block_direct_route(pinger.machine, DIRECT_ROUTES["refuses"])
+    variables = [f"https_proxy={proxy_url('wrong')}", f"GRADFOLD_TOKEN={pinger.token}"]
+    program = f"import gradfold; gradfold.connect('{network.SERVER}:7433')"
+    pinger.machine.run([*variables, sys.executable, "-c", program], in_terminal=False)
+    assert pinger.machine.status() != 0
+    output = pinger.machine.output()
+    assert "Check the user and the password" in output and "Start gradfoldd" not in output
 
 
 def test_neither_a_plain_connection_nor_one_to_loopback_uses_the_proxy(pinger, proxy):
