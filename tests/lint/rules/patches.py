@@ -14,11 +14,11 @@ _IF_MISSING = "If one of the following attributes does not exist in the installe
 _HEAD = """\
 <!-- Made from client/python/_gradfold_startup/patches.py by tests/lint/rules/patches.py. -->
 
-gradfold changes other libraries only under `gradfold worker`, after `make_elastic()`, and for the
-backend of `torch.distributed`. There it replaces some functions in memory, and reads some private
-names. Any release of a library may rename these, so each feature first checks its names. If one is
-missing, the error says whether the library is too old or too new. The check finds a missing name,
-but not a changed meaning.
+gradfold changes other libraries only under `gradfold worker`, after `make_elastic()`, in
+`Steps.backward()`, and for the backend of `torch.distributed`. There it replaces some functions in
+memory, and reads some private names. Any release of a library may rename these, so each feature
+first checks its names. If one is missing, the error says whether the library is too old or too new.
+The check finds a missing name, but not a changed meaning.
 
 `Trainer()` stands for an instance of `Trainer`. Names that are *not checked* exist or matter only
 in some versions or objects, or each class has them.
