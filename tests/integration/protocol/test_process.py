@@ -538,7 +538,7 @@ class Limits(unittest.TestCase):
             first = server.connect()
             self.assertEqual(make_job(first), OK)
             conns = [server.connect() for _ in range(150)]
-            self.assertTrue(conns[-1].quiet(0.2) or True)
+            wait_until(lambda: "new connections have to wait" in server.log(), "the warning")
             self.assertEqual(first.call("list_jobs").result.jobs, ["job"])
             # a server that calls accept() in a busy loop would write many log lines in this time
             time.sleep(0.5)
