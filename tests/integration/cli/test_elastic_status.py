@@ -1,4 +1,4 @@
-# Tests elastic_status.c, elastic_json.c, activity.c, outlook.c, statistics.c.
+# Tests elastic_status.c, elastic_json.c, activity.c, outlook.c, statistics.c, remedies.c.
 """What gradfoldctl, the JSON and the metrics say about an elastic job."""
 
 import json
@@ -97,8 +97,9 @@ class ElasticStatus(Case):
         training = self.start()
         workers = [training.compute(1, name=name) for name in ("ann", "bob")]
         self.until_status("worker joined: bob, at step 0")
-        for worker in workers:
-            worker.close()
+        with self.server.paused():  # so that the server sees both ends at the same moment
+            for worker in workers:
+                worker.close()
         self.assertIn("worker lost: ann, at step 0", self.until_status("no workers for "))
         self.expect_metrics(microbatch_deaths=1)
 

@@ -77,8 +77,10 @@ MB = 1 << 20
     ("setting", "unix_socket", "least", "most"),
     [
         ("", "absent", 1.0, 1.1),
-        ("tunnel", "absent", 0.0, 0.4),
-        ("tunnel", "silent", 0.0, 0.4),
+        # Whether a section is compressed depends on the time that the encoder has taken.
+        ("tunnel", "absent", 0.0, 1.1),
+        pytest.param("tunnel", "absent", 0.0, 0.4, marks=pytest.mark.slow),
+        pytest.param("tunnel", "silent", 0.0, 0.4, marks=pytest.mark.slow),
         ("tunnel", "working", 0.0, 0.001),
     ],
 )

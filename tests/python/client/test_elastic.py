@@ -1,3 +1,6 @@
+# Tests elastic/loop.c, elastic/step.c, open.c, means.c, uploads.c, layout.c, determinism.c,
+# user_state.c, checkpoints.c, recovery.c, elastic/finite.c, diagnostics.c, loop_job.c,
+# _elastic/loop.py, state_trees.py, _elastic/log.py.
 """The elastic loop, one situation at a time. tests/fault_injection/elastic has random faults."""
 
 import collections
@@ -788,16 +791,21 @@ def test_rounding_is_told_once_and_is_no_warning(client, name, caplog, logged):
 def test_a_worker_that_skips_what_another_computes_is_warned(client, name, logged, is_broken):
     """Otherwise, both workers skip the same micro-batches: most of them."""
 
-    def work(skips):
-        loop = gradfold.ElasticLoop(client, name, {}, LIKE, 12, check_determinism=False)
-        for step in loop.steps(40):
+    def each_step(loop, skips):
+        for step in loop.steps(12):
             for index in loop.microbatches():
-                time.sleep(0.002)
                 has_data = is_broken or (step + index) % 6 == 0
                 loop.push(index, LIKE, weight=int(has_data and not skips))
+            yield step
 
-    with concurrent.futures.ThreadPoolExecutor(2) as pool:
-        list(pool.map(work, [False, is_broken]))
+    options = {"checkpoint_every": 1000, "check_determinism": False}
+    loops = [gradfold.ElasticLoop(client, name, {}, LIKE, 12, **options) for _ in range(2)]
+    workers = [each_step(loops[0], skips=False), each_step(loops[1], skips=is_broken)]
+    for step in range(12):  # the workers take turns to compute a whole step
+        assert [next(worker) for worker in workers] == [step, step]
+        workers.reverse()
+    for worker in workers:
+        list(worker)
     assert logged("this worker skips micro-batch") == is_broken
 
 

@@ -1,6 +1,8 @@
+# Tests keep_alive.c.
 """An elastic job whose workers are far from the server. A proxy adds the delay.
 
-tests/simulation/elastic counts the round trips of a step, and adds faults.
+tests/simulation/elastic counts the round trips of a step, and adds faults. A test whose
+outcome a busy host could change is marked slow.
 """
 
 import concurrent.futures
@@ -80,7 +82,13 @@ def pushes_alone(monkeypatch):
     monkeypatch.setenv("GRADFOLD_PUSH_ALONE", "1")
 
 
-@pytest.mark.parametrize("round_trip_ms, fewest, most", [(30, 3, 6), (120, 8, 8)])
+@pytest.mark.parametrize(
+    "round_trip_ms, fewest, most",
+    [
+        pytest.param(30, 3, 6, marks=pytest.mark.slow),
+        (120, 8, 8),  # the delay alone reaches the limit, so a busy host changes nothing
+    ],
+)
 def test_a_long_path_gets_a_connection_for_each_10_ms(round_trip_ms, fewest, most):
     with checked_server() as server, recording_proxy(server, round_trip_ms) as proxy:
         assert np.all(train(*new_loop(proxy.address), steps=2) == expected(2))
@@ -88,6 +96,7 @@ def test_a_long_path_gets_a_connection_for_each_10_ms(round_trip_ms, fewest, mos
     assert fewest <= sum(any(pull.round == 1 for pull in own) for own in pulls) <= most
 
 
+@pytest.mark.slow
 def test_an_ordinary_step_begins_without_a_claim_and_has_one_assignment():
     with checked_server() as server, recording_proxy(server, 100) as proxy:
         weights = train(*new_loop(proxy.address, checkpoint_every=5), steps=10)
@@ -100,6 +109,7 @@ def test_an_ordinary_step_begins_without_a_claim_and_has_one_assignment():
     assert sizes == {MICROBATCHES}
 
 
+@pytest.mark.slow
 def test_a_worker_asks_for_its_step_after_an_unusual_pause():
     with checked_server() as server, recording_proxy(server, 20) as proxy:
         state, loop = new_loop(proxy.address)
@@ -112,6 +122,7 @@ def test_a_worker_asks_for_its_step_after_an_unusual_pause():
     assert 4 in {claim.step for claim in claims if claim.want == wire.WANT_STEP}
 
 
+@pytest.mark.slow
 def test_no_step_is_assigned_ahead_while_a_worker_is_about_to_leave():
     """Otherwise the other workers would not vote on the checkpoint of the one that leaves."""
 
@@ -187,17 +198,14 @@ def test_keep_alives_do_not_hide_a_hanging_disk(tmp_path, caplog):
 
 
 def test_work_after_the_push_counts_as_time_of_the_microbatch():
-    def work(address):
-        state, loop = new_loop(address)
-        late_microbatches = 0
-        for step in loop.steps(24):
+    """With a shorter time, the scheduler would take each worker for a straggler."""
+    sleep_us = 20_000
+    with checked_server() as server, recording_proxy(server, 0) as proxy:
+        state, loop = new_loop(proxy.address)
+        for _ in loop.steps(3):
             for index in loop.microbatches():
                 loop.push(index, state["weights"])
-                time.sleep(0.05)
-                late_microbatches += step >= 14
+                time.sleep(sleep_us / 1e6)
             loop.mean()
-        return late_microbatches
-
-    with checked_server() as server, concurrent.futures.ThreadPoolExecutor() as pool:
-        counts = list(pool.map(work, [server.address] * 2))
-    assert sum(counts) <= 1.4 * 10 * MICROBATCHES  # if that work is not timed, both compute all
+        claims = sum(sent(proxy, "claim"), [])
+    assert min(claim.microbatch_us for claim in claims if claim.step == 2) >= sleep_us

@@ -1,30 +1,33 @@
+# Tests fold/rounding.c, layout.c.
 """Stochastic rounding. tests/fault_injection/elastic has it with random faults."""
 
 import concurrent.futures
+import threading
 
 import numpy as np
 import pytest
 import rounding_oracle
 from harness import list_of
 from proxy import Proxy
+from server import SCALE
 
 import gradfold
 
 SHAPE, WEIGHTS = (3, 2999), [1, 0, 3, 1000, 7]  # several slices, and a short last block
 
 
-def means_of(client, name, gradient, weights=WEIGHTS, steps=3, **options):
+def means_of(client, name, gradient, weights=WEIGHTS, steps=3, meet=lambda: None, **options):
+    """Calls meet() at the beginning and at the end of each step."""
     state, means = {"count": np.zeros(1)}, {}
     with gradfold.ElasticLoop(client, name, state, gradient(0, 0), len(weights), **options) as loop:
         for step in loop.steps(steps):
+            meet()
             for index in loop.microbatches():
                 loop.push(index, gradient(step, index), loss=0.7, weight=weights[index])
-            mean = loop.mean()
-            if loop.is_replay and loop.loss() is None:
-                continue  # the others have outrun this worker, and the step's mean is gone
-            means[step] = mean
+            means[step] = loop.mean()
             assert loop.loss() == 0.7
             state["count"] += 1
+            meet()
     return means
 
 
@@ -45,16 +48,19 @@ def test_any_workers_and_servers_give_the_bits_of_the_oracle(servers, name, roun
     def gradient(step, index):
         return [any_bits(step, index), None if index == 2 else usual(step, index)]
 
+    lockstep = threading.Barrier(3, timeout=20 * SCALE)  # so that no worker misses a mean
+    options = {"rounding": rounding, "non_finite": "propagate", "repeat_steps": False}
+
     def work(_):
         with gradfold.connect(list_of(servers)) as client:
-            return means_of(client, name, gradient, rounding=rounding, non_finite="propagate")
+            return means_of(client, name, gradient, meet=lockstep.wait, **options)
 
     with concurrent.futures.ThreadPoolExecutor(3) as pool:
         results = list(pool.map(work, range(3)))
     for step, array in np.ndindex(3, 2):
         pushed = [gradient(step, index)[array] for index in range(len(WEIGHTS))]
         wanted = rounding_oracle.step_mean(rounding, pushed, WEIGHTS, step, array)
-        assert {bits(means[step][array]) for means in results if step in means} == {bits(wanted)}
+        assert {bits(means[step][array]) for means in results} == {bits(wanted)}
 
 
 def test_bfloat16_follows_the_same_rule(client, name):

@@ -1,3 +1,5 @@
+# Tests elastic/addresses.c, server_list.c, failover.c, elastic/placement.c, health_checks.c,
+# joining.c.
 """An elastic job on a list of servers. tests/simulation/elastic has random histories."""
 
 import concurrent.futures
@@ -9,6 +11,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 
 import numpy as np
 import pytest
@@ -159,13 +162,18 @@ def test_lists_in_other_orders_make_one_training(cluster, caplog):
     orders = [
         ",".join(m.where for m in order) for order in itertools.permutations(cluster.machines)
     ]
+    lockstep = threading.Barrier(3, timeout=20 * SCALE)  # so that no worker is outrun
+
+    def run(worker):
+        for _ in worker.each_step(12):
+            lockstep.wait()
+        return worker.state["w"].tobytes()
+
     with concurrent.futures.ThreadPoolExecutor(3) as pool:
         workers = list(pool.map(Worker, orders[::2]))
         assert cluster.parts() == SPREAD
-        assert set(pool.map(lambda worker: worker.run(12), workers)) == {expected(12)}
-    # On a busy machine, the others can outrun the worker that reports.
-    warnings = [record.message for record in caplog.records if record.levelname == "WARNING"]
-    assert all("was to report step" in warning for warning in warnings)
+        assert set(pool.map(run, workers)) == {expected(12)}
+    assert "WARNING" not in caplog.text
 
 
 def test_a_worker_with_a_shorter_list_takes_part(cluster):
@@ -274,19 +282,25 @@ def test_a_worker_follows_a_dns_name_whose_servers_are_all_replaced(tmp_path):
 @pytest.mark.parametrize("has_backup", [False, True], ids=["empty", "backup"])
 @pytest.mark.parametrize("role", ["coordinator", "shard_server"])
 def test_a_server_that_has_lost_its_disk_is_used_again(cluster, role, has_backup):
+    def uses_all_servers():
+        next(rest)
+        means = [[part for part in parts if part != "checkpoint"] for parts in cluster.parts()]
+        return sorted(means) == [[""], ["means"], ["means"]]
+
     worker = Worker(cluster.address)
-    rest = worker.paused(24, 2)
+    rest = worker.paused(10**6, 2)
     victim = cluster.with_role(role)
     if has_backup:
         victim.back_up()
     list(itertools.islice(rest, 4))
     victim.lose_disk()
     list(itertools.islice(rest, 15))
-    means = [[part for part in parts if part != "checkpoint"] for parts in cluster.parts()]
-    assert sorted(means) == [[""], ["means"], ["means"]]
+    wait_until(uses_all_servers, "a placement with all servers")
+    steps = next(rest) + 1
+    worker.loop.finish()
     list(rest)
-    assert worker.state["w"].tobytes() == expected(24)
-    assert len(worker.computed) <= (25 + has_backup) * N  # the backup is a restart, too
+    assert worker.state["w"].tobytes() == expected(steps)
+    assert len(worker.computed) <= (steps + 1 + has_backup) * N  # the backup is a restart, too
 
 
 def test_a_shard_server_that_forgets_accepted_pushes_is_noticed(cluster):

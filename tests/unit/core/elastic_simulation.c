@@ -451,6 +451,7 @@ static void end_step(struct elastic_sim *sim, int i)
         w->want = WANT_STEP;
     } else if (placement_continues(training_of(sim),
                                    (struct state_position){w->step, w->lineage})) {
+        w->has_reported[w->step] = w->order.claim.is_reporter;
         move_to(sim, w, (struct state_position){w->step + 1, w->placement});
     } else { /* the mean is gone */
         drop_work(w, WANT_RESUME);

@@ -54,6 +54,7 @@ struct elastic_worker {
     uint64_t sending_since_ms, share_since_ms;
     uint32_t known_microbatch_ms, known_push_ms; /* measured; 0: not yet */
     unsigned computed;                           /* micro-batches in all steps */
+    bool has_reported[SIM_STEPS];                /* it has ended that step as the job's reporter */
 };
 
 struct elastic_sim {

@@ -1,5 +1,5 @@
 /* Tests claim.c, scheduler.c, partial_sums.c, checkpoint.c, checkpoint_push.c, elastic_job.c. */
-/* Tests saves.c. */
+/* Tests saves.c, workers.c. */
 /* Simulated elastic jobs: faults never change a mean, and the scheduler wastes little time. */
 #include "core/elastic/elastic_job.h"
 #include "core/state.h"
@@ -260,6 +260,52 @@ static void a_late_report_of_a_sender_does_not_cost_a_long_microbatch(void **sta
     assert_int_equal(decide_after_silence_of_sender(15000).order, ORDER_COMPUTE);
 }
 
+/* -- The reporter -- */
+
+static int only_reporter_of(const struct elastic_sim *sim, uint64_t step)
+{
+    int reporter = 0, n_reporters = 0;
+    for (int i = 0; i < SIM_WORKERS; i++) {
+        if (sim->workers[i].has_reported[step]) {
+            reporter = i;
+            n_reporters++;
+        }
+    }
+    assert_int_equal(n_reporters, 1);
+    return reporter;
+}
+
+/* Freezes the reporter of step 0 until the job has done `thawed_at` steps. Each step must have one
+ * reporter. Returns how many steps the frozen worker reports. */
+static uint64_t reports_with_freeze_until(uint64_t thawed_at)
+{
+    struct elastic_sim *sim = begin_four_workers(16, 50, 2);
+    run_steps(sim, 2);
+    const int first = only_reporter_of(sim, 0);
+    sim->workers[first].frozen_until_ms = UINT64_MAX;
+    run_steps(sim, thawed_at);
+    sim->workers[first].frozen_until_ms = 0;
+    while (!sim_is_finished(sim))
+        sim_tick(sim);
+    uint64_t n_reports = 0;
+    for (uint64_t step = 0; step < SIM_STEPS; step++)
+        n_reports += only_reporter_of(sim, step) == first;
+    sim_end(sim);
+    return n_reports;
+}
+
+static void a_reporter_keeps_its_role_through_a_short_freeze(void **state)
+{
+    (void)state;
+    assert_int_equal(reports_with_freeze_until(5), SIM_STEPS);
+}
+
+static void a_reporter_that_falls_far_behind_hands_over_the_later_steps(void **state)
+{
+    (void)state;
+    assert_in_range(reports_with_freeze_until(SIM_STEPS - 1), 2, SIM_STEPS - 1);
+}
+
 /* -- Workers that prefetch -- */
 
 static struct worker_status prefetcher(uint64_t pace_ms, uint64_t load_ms)
@@ -380,6 +426,8 @@ int main(void)
         cmocka_unit_test(the_work_of_a_dead_worker_is_reassigned_at_once),
         cmocka_unit_test(the_share_of_a_frozen_worker_is_taken_over),
         cmocka_unit_test(a_late_report_of_a_sender_does_not_cost_a_long_microbatch),
+        cmocka_unit_test(a_reporter_keeps_its_role_through_a_short_freeze),
+        cmocka_unit_test(a_reporter_that_falls_far_behind_hands_over_the_later_steps),
         cmocka_unit_test(parts_follow_the_paces_of_the_workers_that_keep_up),
         cmocka_unit_test(a_prefetcher_takes_other_work_only_if_that_is_worth_a_load),
         cmocka_unit_test(a_new_job_on_a_slow_link_saves_only_its_first_step),
