@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 from harness import ROOT
-from rules import layers, registered, source, version
+from rules import layers, named_tests, registered, source, version
 
 OF_A_FILE = (layers.include_direction, registered.registered_cases)
 OF_THE_TREE = (registered.registered_tests, registered.unique_test_modules, version.version_copies)
@@ -35,6 +35,12 @@ def test_files(sources, rule):
 @pytest.mark.parametrize("rule", OF_THE_TREE)
 def test_tree(sources, rule):
     expect_no(rule(sources))
+
+
+def test_each_source_file_has_tests_that_name_it():
+    tests, faults = named_tests.find()
+    faults += [f"{path}: no test names it" for path, found in tests.items() if not found]
+    expect_no(faults)
 
 
 def test_clang_format(sources):

@@ -1,3 +1,4 @@
+# Tests join_command.py, job_secret.py.
 """The join command of `gradfold worker --listen`: its secret gives access to one training only, and
 its address works."""
 

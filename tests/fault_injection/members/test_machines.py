@@ -1,3 +1,4 @@
+# Tests _cli/member.py, own_address.py, _util/addresses.py, roster.c.
 """`gradfold worker --listen` and its printed line: each machine has a server, and any may go."""
 
 import re

@@ -1,3 +1,4 @@
+# Tests elastic/member.c, record.py.
 """A machine of `gradfold worker --listen` never trains or publishes a stale state.
 
 tests/simulation/elastic/machines.c has many more histories.

@@ -1,4 +1,4 @@
-# Tests export_command.c, checkpoint_writer.c, stored_array.c.
+# Tests export_command.c, checkpoint_writer.c, stored_array.c, elastic/export.c.
 """How gradfoldctl exports an elastic job."""
 
 import os

@@ -1,4 +1,4 @@
-# Tests import_command.c, checkpoint_reader.c.
+# Tests import_command.c, checkpoint_reader.c, elastic/import.c.
 """How gradfoldctl begins an elastic job from an exported checkpoint."""
 
 import json

@@ -1,3 +1,4 @@
+# Tests server/run_command.c.
 """Tests server/run_command.c: `gradfoldd --run COMMAND`."""
 
 import contextlib

@@ -1,3 +1,4 @@
+# Tests requests/workers.c.
 """Real worker processes: any order of pushes gives the same bits, also if a worker is killed."""
 
 import os

@@ -1,4 +1,5 @@
-# Tests arithmetic.c, buckets.c, collectives.c, client/lib/quantize.c.
+# Tests arithmetic.c, buckets.c, collectives.c, client/lib/quantize.c, _client/communicator.py,
+# quantization.py.
 """Collectives of NumPy arrays. One thread submits for all ranks, since submitting never waits."""
 
 import contextlib

@@ -1,3 +1,4 @@
+# Tests async_pushes.py.
 """Asynchronous pushes whose operations the program does not keep."""
 
 import gc

@@ -1,3 +1,4 @@
+# Tests storage/bucket.c, bucket_helper.py.
 """A checkpoint folder and exports at an s3:// URL. test_elastic_folder.py has the other rules."""
 
 import os

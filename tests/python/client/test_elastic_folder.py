@@ -1,3 +1,5 @@
+# Tests folder_reading.c, folder_writing.c, checkpoint_folder.c, storage/storage.c,
+# _elastic/folder.py.
 """The checkpoint folder. Each `with machine()` is a new server, so all but the folder is lost.
 
 Most tests run with a directory, and with its local:// URL, which fsspec serves like other stores.

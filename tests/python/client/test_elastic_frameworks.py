@@ -1,3 +1,4 @@
+# Tests state_trees.py, leaves.py, device_arrays.py.
 """Real frameworks in the elastic loop. Workers that replace each other must end as one worker does.
 
 A training is a function that makes a new model, and yields after each update. It returns nothing:

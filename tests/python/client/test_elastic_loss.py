@@ -1,3 +1,4 @@
+# Tests joining.c, tombstone_list.c, recovery.c.
 """A worker outlives the disk of its server. tests/fault_injection/elastic has random faults."""
 
 import concurrent.futures

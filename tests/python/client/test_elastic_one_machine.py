@@ -1,3 +1,4 @@
+# Tests shared_sums.c, means.c, mean_memory.py.
 """What the elastic loop saves on one machine: copies of the mean, the socket, and the only worker's
 pushes. The simulation has their faults."""
 

@@ -1,3 +1,4 @@
+# Tests torch_state.py, state_trees.py.
 """Optimizers whose state is quantized, or wider than the weights, resume with the same bits."""
 
 import sys

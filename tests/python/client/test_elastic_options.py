@@ -1,3 +1,4 @@
+# Tests elastic/metrics.c, elastic/result.c, _elastic/loop.py.
 """What the elastic loop has for programs like a Trainer: an end for all, sums, metrics and more."""
 
 import itertools

@@ -1,3 +1,4 @@
+# Tests lib/kv.c, requests/kv.c.
 """The key-value store, which the client has for the backend."""
 
 import random

@@ -1,3 +1,4 @@
+# Tests operation.py, _client/guard.py.
 """Operations in progress: wait, cancel, close and fork."""
 
 import gc

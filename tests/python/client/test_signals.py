@@ -1,3 +1,4 @@
+# Tests _client/interrupt.py.
 """Signals during calls: Ctrl-C interrupts each call, and nothing else shortens or repeats one."""
 
 import contextlib

@@ -1,3 +1,4 @@
+# Tests gradfold/testing.py, pytest_plugin.py.
 """Tests gradfold/testing.py, and the fixture in _gradfold_startup/pytest_plugin.py."""
 
 import concurrent.futures

@@ -1,3 +1,4 @@
+# Tests _client/trees.py, leaves.py.
 """Gradients as frameworks make them: trees, any names, scalars, strides and foreign arrays."""
 
 import collections

@@ -1,3 +1,4 @@
+# Tests _collectives.py, _arithmetic.py, _torch_utils/memory.py.
 """Generated collectives against exact fractions, also while the server and the network fail."""
 
 import functools

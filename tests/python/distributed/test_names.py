@@ -1,3 +1,4 @@
+# Tests backend_name.py, _subgroups.py, imports.py, _gradfold_startup/__init__.py.
 """Each way to name the backend, and which backend then serves each group."""
 
 import functools

@@ -1,3 +1,4 @@
+# Tests _work.py.
 """Which asynchronous calls overlap. Rank 1 is held while rank 0 counts its calls in flight."""
 
 import functools

@@ -1,3 +1,4 @@
+# Tests _pieces.py.
 """Collectives that are larger than a pinned buffer. The buffers are small here."""
 
 import functools

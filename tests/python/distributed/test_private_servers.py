@@ -1,3 +1,4 @@
+# Tests _private_servers.py, failing.py, server/private.c.
 """Without GRADFOLD_SERVER, each machine has a server that lives as long as its ranks."""
 
 import contextlib

@@ -1,3 +1,4 @@
+# Tests _compression.py.
 """The backend on several servers, and DDP with few bits."""
 
 import contextlib

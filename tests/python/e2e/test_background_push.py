@@ -1,3 +1,4 @@
+# Tests background_push.py, torch_gradients.py, streams.py.
 """A push from a stand-in GPU runs beside the next micro-batch, and changes no bit of the result.
 
 Each function runs in a process with the stand-in, which fails the test after a race of two streams.

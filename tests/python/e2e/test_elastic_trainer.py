@@ -1,3 +1,5 @@
+# Tests _trainer/worker.py, _trainer/__init__.py, _trainer/state.py, _trainer/settings.py,
+# gradfold/transformers.py.
 """A Trainer as an elastic worker. The plain script is the oracle, and one worker gives the bits."""
 
 import multiprocessing

@@ -1,3 +1,4 @@
+# Tests microbatches.py, _trainer/advice.py.
 """BatchNorm, groups of completions, and advice for a Trainer. The plain script is the oracle."""
 # ruff: noqa: F811
 

@@ -1,3 +1,4 @@
+# Tests ended_jobs.c.
 """gradfoldctl with a job whose `gradfold worker` has ended, and whose server has stopped."""
 
 import fcntl

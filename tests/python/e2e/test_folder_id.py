@@ -1,3 +1,4 @@
+# Tests folder_id.py.
 """A checkpoint directory counts as shared only if it has the same random id."""
 
 import concurrent.futures

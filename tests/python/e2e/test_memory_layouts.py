@@ -1,3 +1,4 @@
+# Tests memory_order.py.
 """The order of a tensor's elements in memory does not change the result of a training."""
 
 import functools

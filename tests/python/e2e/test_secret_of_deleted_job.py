@@ -1,3 +1,4 @@
+# Tests job_secret.py.
 """The secret of a deleted job opens no later job, even if this machine has missed the deletion."""
 
 import shlex

@@ -1,3 +1,4 @@
+# Tests evaluation.py, shared_passes.py, result_cache.py, _training/traces.py.
 """Workers share an evaluation, and get the metrics of one undisturbed worker.
 
 Tests _training/shared_passes.py, result_cache.py and traces.py, and _trainer/evaluation.py.

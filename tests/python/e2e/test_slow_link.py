@@ -1,3 +1,4 @@
+# Tests lossless/cores.c.
 """A plain client on another machine compresses without loss."""
 
 import shlex

@@ -1,3 +1,4 @@
+# Tests device_arrays.py, device_state.c.
 """A state on a GPU is hashed, saved and loaded piece by piece, with the bits of the CPU."""
 
 import ctypes

@@ -1,3 +1,4 @@
+# Tests gradfold/torch.py, loss_scale.py.
 """What a script asks of Steps: the end of the training, the backward pass and the reports."""
 
 import itertools

@@ -1,3 +1,4 @@
+# Tests batch_sum.py, gradfold/torch.py.
 """With fewer micro-batches than batches, Steps adds up the batches of each one itself."""
 
 import os

@@ -1,3 +1,4 @@
+# Tests _trainer/worker.py, stops.py.
 """How the job of a Trainer begins, stops and resumes. The plain script is the oracle."""
 
 import re

@@ -1,3 +1,4 @@
+# Tests outer_steps.py, _trainer/comparison.py, microbatches.py.
 """Micro-batches of several batches, and local steps, for an unchanged Trainer."""
 # ruff: noqa: F811
 

@@ -1,3 +1,4 @@
+# Tests outputs.py.
 """What the workers of a Trainer upload, lock and report. A file stands in for the hub."""
 
 import concurrent.futures

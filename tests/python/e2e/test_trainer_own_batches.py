@@ -1,3 +1,4 @@
+# Tests own_batches.py.
 """With images, a Trainer's worker loads only its own batches. The plain script is the oracle."""
 
 import types

@@ -1,3 +1,4 @@
+# Tests compat.py.
 """What differs between the versions of PyTorch. `tests/run all` also runs this with the oldest."""
 
 import datetime

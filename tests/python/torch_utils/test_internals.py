@@ -1,3 +1,4 @@
+# Tests internals.py.
 """PyTorch still has the private names that the package uses, and they do what the package needs."""
 
 import re

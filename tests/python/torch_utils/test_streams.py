@@ -1,3 +1,4 @@
+# Tests streams.py.
 """Copies between a stand-in GPU and ordinary memory of the host."""
 
 import fakecuda

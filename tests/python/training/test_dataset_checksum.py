@@ -1,3 +1,4 @@
+# Tests _trainer/settings.py.
 """The checksum of a dataset, which each evaluation computes. Tests _trainer/settings.py."""
 
 import tracemalloc

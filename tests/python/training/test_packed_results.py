@@ -1,3 +1,4 @@
+# Tests packed_results.py.
 """A result keeps its types and its bits on its way to another worker."""
 
 import collections

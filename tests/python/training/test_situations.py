@@ -1,3 +1,5 @@
+# Tests _training/guard.py, trials.py, script.py, outside_arrays.py, extra_state.py, origin.py,
+# samples.py, sketches.py, batch_norm.py, loss_scale.py, _training/weights.py, _trainer/checks.py.
 """Steps and the Trainer follow one set of rules. The script without gradfold is the oracle.
 
 Tests client/python/gradfold/_training. A new check there needs a row in situations.py, and a line

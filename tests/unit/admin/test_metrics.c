@@ -1,4 +1,4 @@
-/* Tests metrics.c, watch.c. */
+/* Tests admin/metrics.c, watch.c. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>

@@ -1,4 +1,4 @@
-/* Tests lib/client.c, lib/job.c, lib/jobs.c, lib/spec.c, push.c, pull.c, transfer.c. */
+/* Tests lib/client.c, lib/job.c, lib/jobs.c, lib/spec.c, lib/push.c, lib/pull.c, lib/transfer.c. */
 /* Calls that succeed, and calls with wrong arguments. */
 #include "fixture.h"
 

@@ -1,4 +1,4 @@
-/* Tests link.c, link/reply.c, receive.c, send.c, report.c. */
+/* Tests link.c, link/reply.c, receive.c, send.c, report.c, tensor_list.c. */
 /* What a network and a server can do to a client: every push still counts once, or fails with a
  * reason. */
 #include <unistd.h>

@@ -1,4 +1,4 @@
-/* Tests push.c, add_grad_all.c. */
+/* Tests requests/push.c, add_grad_all.c. */
 /* Pushes that count in whatever round is open when their body is complete. */
 #include "fixture.h"
 

@@ -1,4 +1,4 @@
-/* Tests idempotency_keys.c, pull.c, staging.c. */
+/* Tests idempotency_keys.c, requests/pull.c, staging.c. */
 /* Clients that choose their requests to cost the server much time or memory. The tests count steps
  * and bytes, and never the time. */
 #include <stdio.h>

@@ -1,4 +1,4 @@
-/* Tests core/rounds/jobs.c, part.c, part_check.c, delete_job.c. */
+/* Tests core/rounds/jobs.c, part.c, part_check.c, delete_job.c, create_job.c. */
 #include <stdio.h>
 
 #include "core/rounds/part.h"

@@ -1,4 +1,4 @@
-/* Tests pull.c, results.c. */
+/* Tests requests/pull.c, results.c. */
 #include "core/rounds/round.h"
 #include "fixture.h"
 

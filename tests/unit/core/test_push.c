@@ -1,4 +1,4 @@
-/* Tests push.c, push_check.c, body.c, add_grad_all.c, intake.c, pushes.c, core/requests/reply.c. */
+/* Tests requests/push.c, push_check.c, body.c, add_grad_all.c, intake.c, pushes.c, core/requests/reply.c. */
 #include <math.h>
 #include <stdlib.h>
 

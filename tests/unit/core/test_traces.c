@@ -1,3 +1,4 @@
+/* Tests rounds/traces.c. */
 /* What a round remembers about its workers: scalars, norms, and who has pushed. */
 #include <stdio.h>
 

@@ -1,4 +1,4 @@
-/* Tests results.c, pull.c. */
+/* Tests results.c, requests/pull.c. */
 /* Views. In these tests, a quarter of the memory holds the sums of six rounds. */
 #include <sys/mman.h>
 #include <sys/resource.h>

@@ -1,3 +1,4 @@
+/* Tests local_sum.c, pair_sum.c, fold/packed.c, fold/rounding.c. */
 /* The components of a worker's sum add up to the oracle's exact sum, and have the same bytes with
  * all kernels. */
 #include <stdlib.h>

@@ -1,3 +1,4 @@
+/* Tests net/pieces.c. */
 /* The runs of a pull's body contain all bytes once, in order. */
 #include <setjmp.h>
 #include <stdarg.h>

@@ -1,4 +1,4 @@
-/* Tests step.c. */
+/* Tests server/step.c. */
 /* The order of a step with a state directory. */
 #include <setjmp.h>
 #include <stdarg.h>
