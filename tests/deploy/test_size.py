@@ -32,8 +32,11 @@ class Size(ServerCase):
     def test_round_bytes_replace_the_pushes_of_all_workers(self):
         self.expect_need(5 * SIZE, 100, round_bytes=3 * SIZE)
 
-    def test_a_quorum_needs_all_pushes(self):
-        self.expect_need(102 * SIZE, 100, quorum=2)
+    def test_a_quorum_adds_room_for_one_stalled_push(self):
+        self.expect_need(2 * SIZE + (2 * SIZE + 16 * ELEMENTS), 100, quorum=2)
+
+    def test_a_quorum_with_round_bytes_needs_all_of_them(self):
+        self.expect_need(102 * SIZE, 100, quorum=2, round_bytes=100 * SIZE)
 
     def test_error_feedback_adds_8_bytes_for_each_element(self):
         self.expect_need((3 * 2 + 8) * ELEMENTS, 1, BF16, error_feedback=True)
