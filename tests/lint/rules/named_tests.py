@@ -7,6 +7,7 @@ the path as tells the file from all others, such as `elastic/step.c`. A C file c
 without such a comment tests NAME.c.
 """
 
+import ast
 import collections
 import re
 import subprocess
@@ -34,10 +35,12 @@ def _is_source(path):
     is_product = path.startswith(_PRODUCT) and path.endswith((".c", ".py"))
     if not is_product or path.startswith("client/examples/"):
         return False
-    is_only_docstring = (
-        path.endswith("__init__.py") and len((TOP / path).read_text().splitlines()) < 2
-    )
-    return not is_only_docstring
+    return path.endswith(".c") or _has_code((TOP / path).read_text("utf-8"))
+
+
+def _has_code(text):
+    """A package's __init__.py may have only a docstring."""
+    return not all(isinstance(statement, ast.Expr) for statement in ast.parse(text).body)
 
 
 def find():

@@ -1,4 +1,4 @@
-# Tests _client/ffi.py, _bindings.py, generate_bindings.py, _client/__init__.py.
+# Tests _client/ffi.py, _bindings.py, generate_bindings.py.
 """The generated bindings, and the constants that Python repeats."""
 
 import runpy
