@@ -19,7 +19,7 @@ resources:
   - servers.yaml
   # - monitor.yaml # if the cluster has the Prometheus operator
 images:
-  - {name: gradfoldd, newName: gradfoldd, newTag: 0.17.0}
+  - {name: gradfoldd, newName: gradfoldd, newTag: 0.18.0}
 configMapGenerator:
   - name: gradfold-workers
     literals:
