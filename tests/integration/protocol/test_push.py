@@ -1,3 +1,4 @@
+# Tests requests/push.c, body_hash.c, xxh3_avx2.c, xxh3_avx512.c.
 """The rules for pushes, one at a time: refused, ignored and added contributions."""
 
 import unittest

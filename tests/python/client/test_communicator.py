@@ -1,5 +1,4 @@
-# Tests arithmetic.c, buckets.c, collectives.c, client/lib/quantize.c, _client/communicator.py,
-# quantization.py.
+# Tests arithmetic.c, buckets.c, collectives.c, client/lib/quantize.c, _client/communicator.py.
 """Collectives of NumPy arrays. One thread submits for all ranks, since submitting never waits."""
 
 import contextlib

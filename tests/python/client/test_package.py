@@ -1,4 +1,4 @@
-# Tests programs.py, _version.py.
+# Tests _client/ffi.py, _version.py.
 """How the package finds its library. tests/deploy/wheels_test.py tries the wheels."""
 
 import os

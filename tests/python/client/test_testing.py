@@ -1,5 +1,5 @@
-# Tests gradfold/testing.py, pytest_plugin.py.
-"""Tests gradfold/testing.py, and the fixture in _gradfold_startup/pytest_plugin.py."""
+# Tests gradfold/testing.py, pytest_plugin.py, programs.py.
+"""The helpers that give a user's test a real server."""
 
 import concurrent.futures
 import contextlib

@@ -1,4 +1,4 @@
-# Tests _comm_hook.py.
+# Tests _backend.py, _collectives.py.
 """DDP and FSDP2 on the backend, against one process, and the bytes that they send."""
 
 import functools

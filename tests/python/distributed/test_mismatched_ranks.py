@@ -1,4 +1,4 @@
-# Tests _watchdog.py, _torch_utils/interrupt.py, _util/log.py.
+# Tests _watchdog.py.
 """Ranks that make different calls, that are missing, or whose server is restarted."""
 
 import datetime

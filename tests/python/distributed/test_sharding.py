@@ -1,4 +1,4 @@
-# Tests _compression.py.
+# Tests _compression.py, _comm_hook.py.
 """The backend on several servers, and DDP with few bits."""
 
 import contextlib

@@ -1,4 +1,4 @@
-# Tests worker_report.c, job_options.py.
+# Tests job_options.py.
 """A program in C gets the options of `gradfold worker`, and the examples compile as C++."""
 
 import os

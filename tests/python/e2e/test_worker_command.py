@@ -1,6 +1,6 @@
 # Tests _cli/worker.py, worker_command.py, worker_server.py, leftovers.py, job_directory.py,
 # _cli/__init__.py, arguments.py, _cli/errors.py, seeds.py, loaders.py, sitecustomize.py,
-# _util/env.py.
+# _util/env.py, worker_report.c, job_options.py.
 """`gradfold worker`: its server, its processes, its seeds and its exit status.
 
 The import of transformers takes many seconds. So most scripts here only send the reports of a

@@ -1,4 +1,4 @@
-/* Tests staging.c, interrupted.c, body_hash.c, xxh3_avx2.c, xxh3_avx512.c, must.c. */
+/* Tests staging.c, interrupted.c, body_hash.c. */
 #include <stdlib.h>
 
 #include "fixture.h"
