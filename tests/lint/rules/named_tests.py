@@ -1,4 +1,4 @@
-"""Says which tests a source file has.
+"""Prints the commands that run the tests of a source file, after `tests/run` has made build/dev.
 
     python3 tests/lint/rules/named_tests.py FILE...
 
@@ -72,6 +72,18 @@ def find():
     return tests, faults
 
 
+def command_for(test):
+    if test.endswith(".c"):
+        # The name of a program does not always follow from its file, so the whole folder runs.
+        return f"ctest --test-dir build/dev/{Path(test).parent}  # has {Path(test).name}"
+    is_for_pytorch = test.startswith("tests/python/") and not test.startswith(
+        "tests/python/client/"
+    )
+    if is_for_pytorch or "importorskip" in (TOP / test).read_text("utf-8"):
+        return f'build/venv/bin/python -m pytest -m "" {test}'
+    return f'/usr/bin/python3 -m pytest -m "" {test}'
+
+
 def main():
     if len(sys.argv) < 2 or sys.argv[1] in ("-h", "--help"):
         sys.exit(__doc__)
@@ -81,7 +93,8 @@ def main():
         path = re.sub(r"\.h$", ".c", path)
         if path not in tests:
             sys.exit(f"cannot list the tests of '{argument}': it is no source file of the product")
-        print(*tests[path], sep="\n")
+        for test in tests[path]:
+            print(command_for(test))
 
 
 if __name__ == "__main__":
