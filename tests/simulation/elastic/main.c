@@ -6,6 +6,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/resource.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -33,7 +34,9 @@ static bool passes(uint64_t seed)
     fflush(stdout);
     const pid_t child = fork();
     if (child == 0) {
-        alarm(HISTORY_SECONDS_MAX);
+        /* Ends a history that never ends. CPU time does not depend on the host's load. */
+        const struct rlimit seconds = {HISTORY_SECONDS_MAX, HISTORY_SECONDS_MAX + 1};
+        must(setrlimit(RLIMIT_CPU, &seconds) == 0);
         chronicle_play(seed, false);
     }
     must(child > 0 && waitpid(child, &status, 0) == child);
