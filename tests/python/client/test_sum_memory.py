@@ -35,13 +35,17 @@ def as_tensor(array):
     return pytest.importorskip("torch").from_numpy(array)[1:]
 
 
+def through_dlpack(array):
+    return pytest.importorskip("numpy", minversion="1.23").from_dlpack(array)
+
+
 HOLDERS = {
     "array": lambda array: array,
     "slice": lambda array: array[1:],
     "view of a view": lambda array: array.T[1:].T,
     "memoryview": memoryview,
     "frombuffer": lambda array: np.frombuffer(array, np.float32),
-    "dlpack": np.from_dlpack,
+    "dlpack": through_dlpack,
     "tensor": as_tensor,
     "deepcopy": copy.deepcopy,
     "pickle": lambda array: pickle.loads(pickle.dumps(array)),
