@@ -29,8 +29,7 @@ struct world world;
 static struct {
     uint64_t began;
     unsigned running_faults;
-    uint64_t kinds; /* a bit for each of `faults` that this history has */
-    bool is_flapping;
+    uint64_t kinds;               /* a bit for each of `faults` that this history has */
     uint64_t slowest_server_rate; /* in bytes per second */
     bool is_busy[HOSTS_MAX];      /* a fault has stopped the server, or is about to */
     struct backup old[HOSTS_MAX];
@@ -510,7 +509,7 @@ static void *flap(void *data)
 {
     struct host *host = data;
     const uint64_t period = 200 * MS + any_below(4 * SECOND);
-    while (storm.is_flapping) {
+    while (host->is_flapping) {
         tell("server %u starts with an empty disk", host->number);
         host_kill(host);
         host_replace_disk(host, NULL);
@@ -551,10 +550,11 @@ static void play_lasting_fault(void)
                    "placements",
                    world.n_placements - n_placements);
     } else if (kind == 2 && world.n_hosts > 1) {
-        storm.is_flapping = true;
-        task_start(running_process(), flap, choose_host());
+        struct host *host = choose_host();
+        host->is_flapping = true;
+        task_start(running_process(), flap, host);
         await_results();
-        storm.is_flapping = false;
+        host->is_flapping = false;
     } else if (kind > 3 && world.n_hosts > 1) {
         play_sickness();
     }

@@ -198,7 +198,7 @@ const char *excuse_of(const struct trainer *trainer)
             misses_host = true;
             continue;
         }
-        has_host |= host->held_run == 0 || host->held_run == run;
+        has_host |= !host->is_flapping && (host->held_run == 0 || host->held_run == run);
         has_copy |= host->held_run != 0 && can_supply_state(host);
     }
     if (run == 0)
