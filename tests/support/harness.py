@@ -8,6 +8,7 @@ from pathlib import Path
 from unittest import mock
 
 import server
+from ports import reserve_port
 
 SUPPORT = os.path.dirname(os.path.abspath(__file__))
 ROOT = os.path.dirname(os.path.dirname(SUPPORT))
@@ -69,6 +70,9 @@ def checked_server(**options):
         with mock.patch.object(testing.programs, "find", return_value=f"{BUILD}/bin/gradfoldd"):
             started = stack.enter_context(testing.server(**options))
         yield started
+    # A loop that the test has left open still connects, and must not find another test's server.
+    with contextlib.suppress(OSError, ValueError):  # a successor listens, or the address is no port
+        reserve_port(*server.parse_address(started.address))
     server.check_exit(started.returncode, started.log())
 
 
