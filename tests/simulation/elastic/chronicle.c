@@ -689,6 +689,27 @@ static void play_lone_worker(void)
             broken("unshared work: machine %u computes nothing after it has joined", machine);
 }
 
+/* A worker hears from most servers before the run begins, and from one server after that. It must
+ * still choose the coordinator of the worker that has begun the run. */
+static void play_reports_of_different_ages(void)
+{
+    make_machines_equal();
+    struct host *late = &world.hosts[any_below(world.n_hosts)];
+    cut_ways(1, late, 3, 1);
+    trainer_start(1);
+    pass_time(50 * MS);
+    trainer_start(0);
+    pass_time(50 * MS + any_below(200 * MS));
+    cut_ways(1, late, 3, -1);
+    await_step(6);
+    unsigned n_coordinators = 0;
+    for (unsigned i = 0; i < world.n_hosts; i++)
+        n_coordinators += world.hosts[i].n_placements > 0;
+    if (n_coordinators > 1)
+        broken("needless move: workers that start together have had %u coordinators",
+               n_coordinators);
+}
+
 static struct host *slow_down_any_host(void)
 {
     struct host *slow = &world.hosts[any_below(world.n_hosts)];
@@ -707,7 +728,11 @@ static void play_slow_server(void)
     for (unsigned machine = 0; machine < world.n_trainers; machine++)
         for (unsigned i = 0; i < world.n_hosts; i++)
             world.paths[machine][i].shares_memory = false;
-    const struct host *slow = slow_down_any_host();
+    struct host *slow = slow_down_any_host();
+    /* A job ignores a delay below 0.2 s, and a single worker sends too little for a longer one. */
+    if (world.n_trainers == 1)
+        slow->bytes_per_second /= 2;
+    storm.slowest_server_rate = slow->bytes_per_second;
     await_step(16);
     const unsigned n_placements = world.n_placements, n_lost_means = world.n_lost_means;
     for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++)
@@ -909,6 +934,8 @@ static void play_with_fixed_servers(void)
             play_slow_server();
         else
             play_storm_with_slow_server();
+    } else if (world.seed % 48 == 7 && world.n_hosts > 1 && world.n_trainers > 1) {
+        play_reports_of_different_ages();
     } else if (plot == 0 && world.n_hosts > 1) {
         play_old_trial();
     } else if (plot == 1 && world.n_trainers > 1) {
