@@ -59,6 +59,12 @@ def has_ended(pid):
         return True
 
 
+def keep_port(ended):
+    """A loop that a test has left open still connects, and must not find another test's server."""
+    with contextlib.suppress(OSError, ValueError):  # a successor listens, or the address is no port
+        reserve_port(*server.parse_address(ended.address))
+
+
 @contextlib.contextmanager
 def checked_server(**options):
     """gradfold.testing.server() with the program of BUILD, and by default without state or shared
@@ -66,13 +72,11 @@ def checked_server(**options):
     from gradfold import testing  # some users of this module cannot import the package
 
     options = {"state_dir": "off", "unix": "off"} | options
-    with contextlib.ExitStack() as stack:
+    with contextlib.ExitStack() as at_end, contextlib.ExitStack() as stack:
         with mock.patch.object(testing.programs, "find", return_value=f"{BUILD}/bin/gradfoldd"):
             started = stack.enter_context(testing.server(**options))
+        at_end.callback(keep_port, started)
         yield started
-    # A loop that the test has left open still connects, and must not find another test's server.
-    with contextlib.suppress(OSError, ValueError):  # a successor listens, or the address is no port
-        reserve_port(*server.parse_address(started.address))
     server.check_exit(started.returncode, started.log())
 
 

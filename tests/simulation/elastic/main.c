@@ -37,6 +37,7 @@ static bool passes(uint64_t seed)
         /* Ends a history that never ends. CPU time does not depend on the host's load. */
         const struct rlimit seconds = {HISTORY_SECONDS_MAX, HISTORY_SECONDS_MAX + 1};
         must(setrlimit(RLIMIT_CPU, &seconds) == 0);
+        alarm(10 * HISTORY_SECONDS_MAX); /* a deadlock uses no CPU time */
         chronicle_play(seed, false);
     }
     must(child > 0 && waitpid(child, &status, 0) == child);
