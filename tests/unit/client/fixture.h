@@ -42,9 +42,10 @@ static inline int64_t now_ms(void)
 
 static inline void fixture_connect(struct fixture *f)
 {
+    /* A call's time includes its wait behind thousands of others, which is long with a sanitizer. */
     const gf_options options = {.size = sizeof options,
                                 .connect_timeout_ms = 20000,
-                                .call_timeout_ms = 20000,
+                                .call_timeout_ms = 120000,
                                 .retry_min_ms = 1,
                                 .retry_max_ms = 20};
     assert_ok(f, gf_connect(f->server->address, &options, &f->client, &f->error));
