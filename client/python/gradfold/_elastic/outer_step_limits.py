@@ -6,8 +6,8 @@ that. So a training needs several of them. docs/benchmarks.md has the experiment
 
 from gradfold._elastic.log import log_line
 
-# Of the arithmetic in gradfold/local_steps.py. A job keeps its rule until it ends, so whoever raises
-# the number keeps the arithmetic of each rule from 3 on.
+# Of the arithmetic in gradfold/local_steps.py. A job keeps its rule until it ends, so whoever
+# raises the number keeps the arithmetic of each rule from 3 on.
 RULE = 3
 
 _HARMLESS_OUTER_STEPS = 8
