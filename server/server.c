@@ -223,7 +223,10 @@ static enum code start_store(struct server *s, struct error *error)
      * read. */
     log_info(s->log, LOG_GROUP_SERVER, "opening the state directory",
              LOG_TEXT("dir", o->state_dir));
-    enum code code = store_open(s->store, o->state_dir, STATE_WAIT_MS, error);
+    enum code code = history_check_format(o->state_dir, error);
+    if (code != CODE_OK)
+        return code;
+    code = store_open(s->store, o->state_dir, STATE_WAIT_MS, error);
     if (code != CODE_OK)
         return code;
     code = store_restore(s->store, s->core, start_ms, &s->restored, error);

@@ -11,6 +11,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "base/stored_format.h"
 #include "interrupt.h"
 
 #define MEMBERS_FILE "members.json"
@@ -18,6 +19,8 @@
 #define LOG_FILE     "gradfoldctl.log"
 
 enum {
+    MEMBERS_FORMAT = 1, /* as in _cli/record.py */
+    SECRET_FORMAT = 1,  /* as in _cli/job_secret.py */
     POLL_MS = 10,
     LOCK_WAIT_MS = 10000, /* the job's last server may still be stopping */
     PATH_ROOM = PATH_MAX + 32
@@ -190,6 +193,20 @@ static enum exit_status remove_file(const char *folder, const char *name)
     if (unlink(path_below(folder, name, path)) == 0 || errno == ENOENT)
         return STATUS_DONE;
     return print_failure(STATUS_FILE, "cannot remove '%s': %s", path, strerror(errno));
+}
+
+enum exit_status job_directory_check_formats(const struct job_directory *directory)
+{
+    char path[PATH_ROOM];
+    struct error error;
+    path_below(directory->path, "secret", path);
+    if (stored_format_check_file(path, SECRET_FORMAT, &error) != CODE_OK)
+        return print_failure(STATUS_FILE, "%s", error.message);
+    json_auto_t *record = json_load_file(path_below(directory->path, MEMBERS_FILE, path), 0, NULL);
+    const json_int_t format = json_integer_value(json_object_get(record, "format"));
+    if (stored_format_check((unsigned long)format, MEMBERS_FORMAT, &error) != CODE_OK)
+        return print_failure(STATUS_FILE, "cannot use '%s': %s", path, error.message);
+    return STATUS_DONE;
 }
 
 /* The server's state stays, because its tombstone keeps the job from returning from a checkpoint

@@ -20,3 +20,6 @@ void ended_job_print_note(const struct job_directory *directory);
 /* Removes the job's secret, its key and its list of members, so that the next training of that name
  * gets a new secret. Names the members that may still hold copies, unless is_quiet. */
 enum exit_status job_directory_forget(const struct job_directory *directory, bool is_quiet);
+
+/* Fails if a later gradfold has written the secret or the members, which must then stay. */
+enum exit_status job_directory_check_formats(const struct job_directory *directory);

@@ -504,8 +504,8 @@ static enum exit_status delete_job_of_worker(const struct command_line *line,
                                              const struct job_directory *directory)
 {
     gf_client *client = NULL;
-    enum exit_status status = STATUS_DONE;
-    if (!ended_job_is_erased(directory))
+    enum exit_status status = job_directory_check_formats(directory);
+    if (status == STATUS_DONE && !ended_job_is_erased(directory))
         status = connect_to_directory(directory, line, &client);
     if (status == STATUS_DONE)
         status = delete_job_and_files(line, client, directory->job, true);

@@ -9,6 +9,7 @@
 #include "base/body_hash.h"
 #include "base/checked.h"
 #include "base/dtype.h"
+#include "base/stored_format.h"
 #include "fold/fold.h"
 #include "link/report.h"
 
@@ -374,13 +375,29 @@ struct parsed_index {
     uint64_t bytes;
 };
 
+/* The last byte of a state's first word is the digit of its format. */
+static gf_code parse_format(struct parser *parser, gf_error *error)
+{
+    const unsigned digit_shift = 56;
+    const uint64_t word = parse_number(parser, UINT64_MAX);
+    const bool is_packed = (word ^ PACKED_FORMAT) << (64 - digit_shift) == 0;
+    struct error reason;
+    parser->is_wrong |= word != PACKED_FORMAT;
+    if (!is_packed || word <= PACKED_FORMAT)
+        return GF_OK;
+    stored_format_check((word >> digit_shift) - '0', (PACKED_FORMAT >> digit_shift) - '0', &reason);
+    return report(error, GF_INVALID_ARGUMENT, "cannot read the checkpoint: %s", reason.message);
+}
+
 /* Sets to->state from the index at the start of from->data. Free index->offsets after every code. */
 static gf_code parse_index(struct packed_state *to, const struct packed_state *from,
                            uint64_t state_bytes, struct parsed_index *index, gf_error *error)
 {
     struct parser parser = {.at = from->data, .left = from->bytes};
-    if (parse_number(&parser, UINT64_MAX) != PACKED_FORMAT)
-        parser.is_wrong = true;
+    to->state.n_arrays = 0;
+    const gf_code code = parse_format(&parser, error);
+    if (code != GF_OK)
+        return code;
     const size_t n = parse_number(&parser, from->bytes / ARRAY_BYTES_MIN);
     index->arrays = calloc(n + 1, sizeof *index->arrays);
     index->offsets = calloc(n + 1, sizeof *index->offsets);

@@ -77,7 +77,8 @@ gf_code packed_state_copy_blob(const struct packed_state *packed, size_t index, 
 gf_code packed_state_reserve(struct packed_state *packed, uint64_t bytes, size_t n_blobs,
                              gf_error *error);
 
-/* Sets `hash` and `state` from `blobs` and `data`. GF_MALFORMED: they are no state. */
+/* Sets `hash` and `state` from `blobs` and `data`. GF_MALFORMED: they are no state.
+ * GF_INVALID_ARGUMENT: they have a later format. */
 gf_code packed_state_parse(struct packed_state *packed, gf_error *error);
 
 /* Replaces `part` by room for the blobs that the arrays of a subtree need, which the caller fills

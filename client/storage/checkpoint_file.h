@@ -38,6 +38,7 @@ struct checkpoint_file {
      * file, the data of the arrays may be unaligned. */
     gf_checkpoint checkpoint;
     bool has_checksum; /* false for an edited file. A wrong checksum is an error */
+    bool is_later;     /* after a failure: a later release has written the file */
     int read_errno; /* after a failure: why the file could not be read; 0: its content is wrong */
 
     /* The memory that `checkpoint` points to. */
@@ -56,7 +57,7 @@ bool checkpoint_file_parse(struct checkpoint_file *file, uint8_t *content, uint6
                            struct error *error);
 
 /* Reads only the header, also of a file with a subtree. *step is 0 if the file does not exist, or is
- * no checkpoint. Returns false if the file cannot be read. */
+ * no checkpoint. Returns false if the file cannot be read, or has a later format. */
 bool checkpoint_file_read_step(struct storage *storage, const char *path, uint64_t *step,
                                struct error *error);
 

@@ -8,15 +8,19 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include "base/stored_format.h"
+
 enum {
+    FOLDER_FORMAT = 1,
     KEPT_NEWEST = 3,
     KEPT_HOURS = 2,
     KEPT_GROUPS = 2, /* one that is cut off, and a former coordinator of the writer's own group */
     HOUR_SECONDS = 3600
 };
 
-#define MARKER_NAME  "no-checkpoint-yet"
-#define PROBE_PREFIX "probe-"
+#define MARKER_NAME   "no-checkpoint-yet"
+#define PROBE_PREFIX  "probe-"
+#define FORMAT_PREFIX "format-"
 
 static const char *const kind_names[FILE_KINDS] = {"step", "last", "deleted", "superseded"};
 
@@ -61,6 +65,7 @@ static void forget_listing(struct job_folder *folder)
     folder->n_files = 0;
     folder->exists = folder->has_marker = false;
     folder->is_empty = true;
+    folder->format = 1;
 }
 
 void job_folder_free(struct job_folder *folder)
@@ -138,6 +143,16 @@ static int compare_most_recent_first(const void *left, const void *right)
     return (a->nonce > b->nonce) - (a->nonce < b->nonce);
 }
 
+static void note_format(struct job_folder *folder, const char *name)
+{
+    char *end;
+    if (strncmp(name, FORMAT_PREFIX, strlen(FORMAT_PREFIX)) != 0)
+        return;
+    const unsigned long format = strtoul(name + strlen(FORMAT_PREFIX), &end, 10);
+    if (*end == '\0' && format > folder->format)
+        folder->format = format;
+}
+
 static int list_file(void *context, const struct storage_entry *entry)
 {
     struct job_folder *folder = context;
@@ -146,6 +161,7 @@ static int list_file(void *context, const struct storage_entry *entry)
         return 0;
     folder->is_empty = false;
     folder->has_marker |= strcmp(entry->name, MARKER_NAME) == 0;
+    note_format(folder, entry->name);
     if (!parse_file_name(entry->name, &file))
         return 0;
     if (entry->failure != 0)
@@ -179,6 +195,10 @@ int job_folder_list(struct job_folder *folder)
             storage_list(folder->storage, parent_path(folder, parent), NULL, NULL, &folder->reason);
     if (folder->n_files > 1)
         qsort(folder->files, folder->n_files, sizeof *folder->files, compare_most_recent_first);
+    if (stored_format_check(folder->format, FOLDER_FORMAT, &folder->reason) != CODE_OK) {
+        error_prefix(&folder->reason, "job '%.100s': ", strrchr(folder->path, '/') + 1);
+        return ENOTSUP;
+    }
     return failure;
 }
 

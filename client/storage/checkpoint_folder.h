@@ -5,10 +5,14 @@
  *     FOLDER/JOB/deleted-RUN, superseded-RUN              tombstones
  *     FOLDER/JOB/no-checkpoint-yet                        the marker of a job before its first file
  *     FOLDER/JOB/probe-NONCE                              exists only for a moment
+ *     FOLDER/JOB/format-N                                 the directory's format, unless that is 1
  *
  * The folder may be a bucket, also a mounted one. So each file is written once, from front to back, under a new
  * name, and nothing is renamed, linked or locked. A listing tells all but the checksums: a file is
  * complete if it has the size in its name. Files with other names are never touched.
+ *
+ * A release that changes the names, or the format of a checkpoint, must first add format-N. Older
+ * releases then refuse to list the directory, so they neither miss its files nor delete them.
  *
  * Each function that returns an int returns 0, or an errno with its text in `reason`. */
 #pragma once
@@ -54,6 +58,7 @@ struct job_folder {
     size_t n_files;
     bool exists; /* the last listing has found the job's directory */
     bool has_marker;
+    unsigned long format; /* the highest N of a name format-N in the last listing */
     bool is_empty; /* the last listing had no name of any kind, except probes */
 };
 
@@ -68,7 +73,7 @@ void job_folder_share(struct job_folder *copy, const struct job_folder *folder);
 void job_folder_free(struct job_folder *folder);
 
 /* Sets `files`. FOLDER must exist, because a missing one may be a mistyped URL, or a bucket that
- * is not mounted. */
+ * is not mounted. ENOTSUP: the job's directory has a later format. */
 int job_folder_list(struct job_folder *folder);
 
 /* Sets a whole message about the failure of job_folder_list(). */

@@ -8,7 +8,12 @@
 #include <string.h>
 
 #include "base/body_hash.h"
+#include "base/stored_format.h"
 #include "storage/stored_array.h"
+
+enum {
+    FILE_FORMAT = 1 /* also that of a file without the metadata "gradfold_format" */
+};
 
 struct tensor_range {
     uint64_t begin, end;
@@ -83,6 +88,15 @@ static bool parse_file_header(struct file_reader *reader, uint64_t bytes)
         return file_fail(reader->error, "no memory");
     json_object_del(reader->unused, METADATA_KEY);
     return true;
+}
+
+/* Comes before all other checks, which a sound file of a later format may fail. */
+static bool check_file_format(struct checkpoint_file *file, struct error *error)
+{
+    const char *text = checkpoint_file_metadata(file, "gradfold_format");
+    const unsigned long format = text != NULL ? strtoul(text, NULL, 10) : 1;
+    file->is_later = stored_format_check(format, FILE_FORMAT, error) != CODE_OK;
+    return !file->is_later;
 }
 
 static bool check_tensor_ranges(struct file_reader *reader)
@@ -233,9 +247,9 @@ bool checkpoint_file_parse(struct checkpoint_file *file, uint8_t *content, uint6
 {
     struct file_reader reader = {.file = file, .error = error};
     *file = (struct checkpoint_file){.content = content};
-    const bool is_ok = parse_file_header(&reader, bytes) && check_tensor_ranges(&reader) &&
-                       check_file_checksum(&reader, bytes) && parse_metadata(&reader) &&
-                       take_stored_arrays(&reader);
+    const bool is_ok = parse_file_header(&reader, bytes) && check_file_format(file, error) &&
+                       check_tensor_ranges(&reader) && check_file_checksum(&reader, bytes) &&
+                       parse_metadata(&reader) && take_stored_arrays(&reader);
     json_decref(reader.unused);
     json_decref(reader.leaves);
     return is_ok;
@@ -279,8 +293,9 @@ bool checkpoint_file_read_step(struct storage *storage, const char *path, uint64
     const int failure = read_file_header(storage, path, &file.header, error);
     const uint64_t stored = step_of_text(checkpoint_file_metadata(&file, "step"));
     *step = stored != UINT64_MAX ? stored : 0;
+    const bool has_known_format = check_file_format(&file, error);
     json_decref(file.header);
-    return failure == 0 || failure == ENOENT;
+    return has_known_format && (failure == 0 || failure == ENOENT);
 }
 
 void checkpoint_file_free(struct checkpoint_file *file)

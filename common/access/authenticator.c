@@ -18,11 +18,13 @@
 #include <unistd.h>
 
 #include "base/folders.h"
+#include "base/stored_format.h"
 #include "tls/advice.h"
 
 enum {
     PATH_ROOM = 1100,
     LINE_ROOM = 256,
+    REVOKED_FORMAT = 1,
     REVOKED_MAX = 100000
 };
 
@@ -88,6 +90,8 @@ enum code token_revoke(const char *folder, uint32_t id, struct error *error)
     char line[LINE_ROOM];
     char now[TIME_TEXT_MAX];
     snprintf(path, sizeof path, "%s/" REVOKED_FILE, folder);
+    if (stored_format_check_file(path, REVOKED_FORMAT, error) != CODE_OK)
+        return error->code;
     int n =
         snprintf(line, sizeof line, "%08x revoked %s\n", id, time_text((uint64_t)time(NULL), now));
     int fd = open(path, O_WRONLY | O_CREAT | O_APPEND | O_NOFOLLOW | O_CLOEXEC, 0600);
@@ -122,7 +126,9 @@ static enum code read_revoked_line(const char *line, struct revoked *revoked)
 static enum code read_revoked(const char *path, struct revoked *revoked, struct error *error)
 {
     char line[LINE_ROOM];
-    enum code code = CODE_OK;
+    enum code code = stored_format_check_file(path, REVOKED_FORMAT, error);
+    if (code != CODE_OK)
+        return code;
     FILE *file = fopen(path, "re");
     if (file == NULL)
         return errno == ENOENT ? CODE_OK : error_system(error, "read '%s'", path);

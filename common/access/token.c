@@ -9,9 +9,11 @@
 #include <string.h>
 #include <time.h>
 
+#include "base/stored_format.h"
 #include "tls/pin.h"
 
 enum {
+    TOKEN_FORMAT = 1,           /* the number in "gf1," */
     CODED_BYTES = PIN_TEXT - 1, /* characters of an encoded pin or key */
     MEMORY_DIGITS_MAX = 19      /* a number with this many digits fits into 64 bits */
 };
@@ -209,12 +211,24 @@ static enum code parse_part(struct token *token, const char *at, size_t n, bool 
     return parse_rule(token, rule, error);
 }
 
+/* Returns 0 if the text does not begin like a token. */
+static uint32_t format_of_token(const char *text)
+{
+    uint32_t format = 0;
+    const char *end = strncmp(text, "gf", 2) == 0 ? parse_number(text + 2, &format) : NULL;
+    return end != NULL && *end == ',' ? format : 0;
+}
+
 enum code token_parse(const char *text, struct token *token, struct error *error)
 {
     bool done = false;
     enum code code = CODE_OK;
     *token = (struct token){.has_pin = false};
     rights_all(&token->rights);
+    if (stored_format_check(format_of_token(text), TOKEN_FORMAT, error) != CODE_OK) {
+        error_prefix(error, "cannot read the token: ");
+        return CODE_INVALID_ARGUMENT;
+    }
     if (strlen(text) >= TOKEN_TEXT_MAX)
         return error_set(error, CODE_INVALID_ARGUMENT, "the token is longer than %d characters",
                          TOKEN_TEXT_MAX - 1);

@@ -13,8 +13,10 @@
 #include <xxhash.h>
 
 #include "admin/admin_internal.h"
+#include "base/stored_format.h"
 
 enum {
+    HISTORY_FORMAT = 1,
     HISTORY_BYTES = 16 << 20,
     FILE_BYTES = 8 << 20,   /* size limit of each of the two history files */
     ANSWER_BYTES = 1 << 20, /* a longer answer keeps the core's mutex for too long */
@@ -358,6 +360,18 @@ static void run_writer(void *history)
             write_lines(h, &lines);
         text_free(&lines);
     }
+}
+
+enum code history_check_format(const char *folder, struct error *error)
+{
+    static const char *const names[] = {"history", "history.old"};
+    enum code code = CODE_OK;
+    for (size_t i = 0; i < sizeof names / sizeof *names && code == CODE_OK; i++) {
+        char path[PATH_MAX];
+        snprintf(path, sizeof path, "%s/%s", folder, names[i]);
+        code = stored_format_check_file(path, HISTORY_FORMAT, error);
+    }
+    return code;
 }
 
 void history_open(struct history *h, const char *folder, const struct core *core, uv_mutex_t *mutex)

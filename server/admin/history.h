@@ -24,6 +24,9 @@ struct history *history_new(void);
 /* Writes the last entries to the file. NULL is allowed. */
 void history_free(struct history *history);
 
+/* Refuses files of a later format, to which history_open() must not add. */
+enum code history_check_format(const char *folder, struct error *error);
+
 /* Reads the files of an earlier server, and adds new entries to them. The first ones tell that the
  * jobs of the core were restored. Call it before other threads use the core. mutex: of the core */
 void history_open(struct history *history, const char *folder, const struct core *core,

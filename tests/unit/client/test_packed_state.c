@@ -72,7 +72,8 @@ static bool parse_and_compare(struct packed_state *packed)
     char text[DIFFERENCE_TEXT_MAX];
     check_subtree_is_in_bounds(packed);
     const gf_code code = packed_state_parse(packed, NULL);
-    assert_true(code == GF_OK || (code == GF_MALFORMED && packed->state.n_arrays == 0));
+    const bool is_refused = code == GF_MALFORMED || code == GF_INVALID_ARGUMENT;
+    assert_true(code == GF_OK || (is_refused && packed->state.n_arrays == 0));
     for (size_t i = 0; i < packed->state.n_arrays; i++) {
         const gf_array *array = &packed->state.arrays[i];
         const uint64_t offset = (uint64_t)((uint8_t *)array->data - packed->data);
@@ -95,6 +96,20 @@ static void only_the_whole_state_is_accepted(void **state)
         struct packed_state packed = first_bytes(bytes);
         assert_int_equal(parse_and_compare(&packed), bytes == original.bytes);
     }
+}
+
+static void a_later_format_is_refused_with_the_advice_to_upgrade(void **state)
+{
+    struct packed_state packed = first_bytes(original.bytes);
+    gf_error error;
+    (void)state;
+    memcpy(packed.data, "gfpack 9", 8);
+    assert_int_equal(packed_state_parse(&packed, &error), GF_INVALID_ARGUMENT);
+    assert_non_null(strstr(error.message, "its format is 9"));
+    assert_non_null(strstr(error.message, "Upgrade gradfold"));
+    memcpy(packed.data, "gfpick 9", 8);
+    assert_int_equal(packed_state_parse(&packed, &error), GF_MALFORMED);
+    packed_state_free(&packed);
 }
 
 static void any_wrong_byte_is_refused_or_stays_in_bounds(void **state)
@@ -198,6 +213,7 @@ int main(void)
         cmocka_unit_test(a_view_has_the_bytes_and_the_hash_of_a_copy),
         cmocka_unit_test(only_the_whole_state_is_accepted),
         cmocka_unit_test(an_array_keeps_its_blobs_when_others_change_or_move),
+        cmocka_unit_test(a_later_format_is_refused_with_the_advice_to_upgrade),
         cmocka_unit_test(any_wrong_byte_is_refused_or_stays_in_bounds),
         cmocka_unit_test(any_two_extreme_numbers_are_refused_or_stay_in_bounds),
     };

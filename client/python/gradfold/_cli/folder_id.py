@@ -11,7 +11,10 @@ import secrets
 import time
 from pathlib import Path
 
+from gradfold._cli import stored_format
+
 FILE_NAME = ".gradfold-id"
+_FORMAT = 1
 _WRITING_SECONDS = 5.0  # for another machine, which has just created the file
 
 
@@ -20,6 +23,7 @@ def _read_id(file: Path) -> str:
     deadline = time.monotonic() + _WRITING_SECONDS
     while not (text := file.read_text("ascii", errors="replace")) and time.monotonic() < deadline:
         time.sleep(0.05)
+    stored_format.check_text(file, text, _FORMAT)
     return text
 
 

@@ -15,12 +15,13 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from gradfold._cli import job_directory
+from gradfold._cli import job_directory, stored_format
 from gradfold._cli.errors import CommandError, ExitStatus
 from gradfold._cli.record import Record, unique
 from gradfold._util import env, programs
 
 _CHARACTERS_MIN = 32
+_FORMAT = 1  # of both files
 _FILE = "secret"
 _HISTORY_FILE = "secrets.sha256"  # has a hash of each secret that was stored, and is never removed
 _SECRET_HASH_VARIABLE = "GRADFOLD_WORKER_SECRET_HASH"  # see client/elastic/folder.h
@@ -39,18 +40,28 @@ def take_from_environment() -> str | None:
     return secret or None
 
 
-def stored(directory: Path) -> str | None:
+def _read(path: Path) -> str:
+    """Returns "" if the file is missing. Raises CommandError if it has a later format."""
     try:
-        return (directory / _FILE).read_text("utf-8").strip() or None
+        text = path.read_text("utf-8")
     except FileNotFoundError:
-        return None
+        return ""
+    stored_format.check_text(path, text, _FORMAT)
+    return text
+
+
+def check_formats(directory: Path) -> None:
+    """Raises CommandError if a later gradfold has written a file of the secret."""
+    for name in _FILE, _HISTORY_FILE:
+        _read(directory / name)
+
+
+def stored(directory: Path) -> str | None:
+    return _read(directory / _FILE).strip() or None
 
 
 def _history(directory: Path) -> list[str]:
-    try:
-        return (directory / _HISTORY_FILE).read_text("utf-8").split()
-    except FileNotFoundError:
-        return []
+    return _read(directory / _HISTORY_FILE).split()
 
 
 def store(directory: Path, secret: str) -> None:

@@ -10,11 +10,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from gradfold._cli import job_directory
+from gradfold._cli import job_directory, stored_format
 from gradfold._cli.errors import CommandError
 
 SHOWN_ADDRESSES = 8
 _FILE = "members.json"
+_FORMAT = 1  # also that of a file without the key "format"
 
 
 @dataclass(frozen=True)
@@ -45,6 +46,8 @@ class Record:
             belong to the job on this disk.
         has_joined: The machine was a member, so `others` has the members of its last step.
         run: The id of the last training that the machine's server has had; 0: there was none.
+        unknown: The keys that a later release has added, which save() writes back.
+        unknown_of_others: Such keys in the entries of `others`, by the member's id.
     """
 
     id: int = 0
@@ -57,6 +60,8 @@ class Record:
     has_joined: bool = False
     run: int = 0
     others: list[OtherMember] = field(default_factory=list)
+    unknown: dict[str, Any] = field(default_factory=dict)
+    unknown_of_others: dict[int, dict[str, Any]] = field(default_factory=dict)
 
     @classmethod
     def load(cls, directory: Path) -> "Record":
@@ -64,16 +69,26 @@ class Record:
         path = directory / _FILE
         try:
             content = json.loads(path.read_text("utf-8"))
+            stored_format.check(path, content.get("format", 1), _FORMAT)
             if "others" in content and "id" not in content:
                 raise CommandError(
                     f"cannot use '{path}': gradfold 0.16.0 has written it. Finish the job with "
                     "that version. To begin a new training instead, save what you need with "
                     "`gradfoldctl export`, and then run `gradfoldctl delete`"
                 )
+            unknown = _pop_unknown(content, cls)
+            unknown_of_others = {
+                int(other["id"], 16): _pop_unknown(other, OtherMember)
+                for other in content["others"]
+            }
             others = [_other_of_json(other) for other in content.pop("others")]
             run = int(content.pop("run"), 16)
             own_id = int(content.pop("id"), 16)
-            return cls(**content, id=own_id, run=run, others=others)
+            record = cls(**content, id=own_id, run=run, others=others, unknown=unknown)
+            record.unknown_of_others = {
+                member: keys for member, keys in unknown_of_others.items() if keys
+            }
+            return record
         except FileNotFoundError:
             return cls()
         except (ValueError, TypeError, KeyError, AttributeError) as error:
@@ -89,6 +104,8 @@ class Record:
         for directory in directories:
             try:
                 records[directory] = cls.load(directory)
+            except stored_format.LaterFormatError:
+                raise
             except CommandError:
                 if not skips_damaged:
                     raise
@@ -97,9 +114,12 @@ class Record:
     def save(self, directory: Path) -> None:
         """Raises OSError. An older file is then emptied: it may say that the machine was alone."""
         content = dataclasses.asdict(self)
+        del content["unknown"], content["unknown_of_others"]
+        content |= self.unknown
         content["run"] = f"{self.run:x}"  # gradfoldctl cannot read integers above 2^63
         content["id"] = f"{self.id:x}"
         for other in content["others"]:
+            other |= self.unknown_of_others.get(other["id"], {})
             other["id"] = f"{other['id']:x}"
             other["folder"] = f"{other['folder']:x}"
         try:
@@ -139,6 +159,12 @@ class Record:
         if self.has_address:
             present.insert(0, self.address)
         return unique(present)[:SHOWN_ADDRESSES]
+
+
+def _pop_unknown(content: dict[str, Any], kind: type[Record | OtherMember]) -> dict[str, Any]:
+    """Removes the keys for which the class stores no field, and returns them with their values."""
+    known = {stored.name for stored in dataclasses.fields(kind)} - {"unknown", "unknown_of_others"}
+    return {key: content.pop(key) for key in list(content) if key not in known}
 
 
 def _other_of_json(content: dict[str, Any]) -> OtherMember:
