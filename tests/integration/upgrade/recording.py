@@ -80,16 +80,20 @@ class Build:
         finally:
             server.kill()
 
-    def _run(self, command):
+    def run(self, command, folder=None, variables=None):
         clean = {k: v for k, v in os.environ.items() if not k.startswith("GRADFOLD_")}
         packages = os.path.abspath(os.path.join(self.tree, "client", "python"))
+        programs = os.path.dirname(self.server), os.path.dirname(sys.executable), clean["PATH"]
         return subprocess.run(
             command,
+            cwd=folder,
             capture_output=True,
             text=True,
             check=False,
             env={
                 **clean,
+                **(variables or {}),
+                "PATH": os.pathsep.join(programs),
                 "GRADFOLD_LIBRARY": self.library,
                 "PYTHONPATH": os.pathsep.join([packages, os.path.join(self.build, "python")]),
             },
@@ -97,7 +101,7 @@ class Build:
 
     def run_cases(self, half, address, *arguments):
         cases = os.path.join(HERE, "cases.py")
-        done = self._run([sys.executable, cases, half, "%s:%d" % address, *arguments])
+        done = self.run([sys.executable, cases, half, "%s:%d" % address, *arguments])
         assert done.returncode == 0, done.stderr
 
 

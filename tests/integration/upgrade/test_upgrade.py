@@ -5,11 +5,13 @@ client are then mixed with ours. That includes shared memory, which recordings d
 
 import hashlib
 import os
+import sys
 from pathlib import Path
 
 import pytest
 from harness import BUILD
 from recording import HERE, Build, Recording, connect, job_ids, listen, state_folder
+from stored_jobs import offered, weights_of
 
 OTHER_TREE = os.environ.get("GRADFOLD_TEST_OTHER_TREE")
 FORMAT_AT = 8  # the byte of the file `log` at which the number of its format begins
@@ -107,7 +109,7 @@ def test_a_newer_state_is_refused_and_stays_as_it_is(build, old):
         with build.serve_until_killed(state) as server:
             replay(old, "before", server)
         flip_format(state)
-        expect_refusal(build, state, "no newer format")
+        expect_refusal(build, state, "Upgrade gradfold on this machine")
         flip_format(state)
         with build.serve(state) as server:
             replay(old, "after", server)
@@ -127,3 +129,13 @@ def two_builds_work_together(first, second):
 def test_upgrade_and_downgrade_with_another_tree(build):
     two_builds_work_together(Build.of_tree(OTHER_TREE), build)
     two_builds_work_together(build, Build.of_tree(OTHER_TREE))
+
+
+@pytest.mark.exhaustive
+@pytest.mark.skipif(not OTHER_TREE, reason="needs GRADFOLD_TEST_OTHER_TREE")
+def test_an_elastic_worker_of_another_tree_finishes_its_job_on_our_server(stored):
+    with offered(stored, "loop", "directory") as variables:
+        done = Build.of_tree(OTHER_TREE).run([sys.executable, "jobs.py", "loop"], stored, variables)
+    assert done.returncode == 0, done.stderr
+    weights, undisturbed = weights_of(stored, "loop")
+    assert weights.tobytes() == undisturbed.tobytes()
