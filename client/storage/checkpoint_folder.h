@@ -59,7 +59,7 @@ struct job_folder {
     bool exists; /* the last listing has found the job's directory */
     bool has_marker;
     unsigned long format; /* the highest N of a name format-N in the last listing */
-    bool is_empty; /* the last listing had no name of any kind, except probes */
+    bool is_empty;        /* the last listing had no name of any kind, except probes */
 };
 
 /* Touches no file. Call job_folder_free() after each result. A URL that is refused may have a secret,

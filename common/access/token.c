@@ -226,7 +226,8 @@ enum code token_parse(const char *text, struct token *token, struct error *error
     *token = (struct token){.has_pin = false};
     rights_all(&token->rights);
     if (stored_format_check(format_of_token(text), TOKEN_FORMAT, error) != CODE_OK) {
-        error_prefix(error, "cannot read the token: ");
+        if (error != NULL)
+            error_prefix(error, "cannot read the token: ");
         return CODE_INVALID_ARGUMENT;
     }
     if (strlen(text) >= TOKEN_TEXT_MAX)

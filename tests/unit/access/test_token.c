@@ -171,6 +171,7 @@ static void damaged_texts_are_explained(void **state)
     } cases[] = {
         {"", "does not begin with 'gf1,'"},
         {"gf1", "does not begin with 'gf1,'"},
+        {"gf2,key=", "its format is 2, and this gradfold reads no newer format than 1. Upgrade"},
         {"gf1,", "expected"},
         {"gf1,role=worker", "no key at its end: was it cut off?"},
         {"gf1,role=worker,", "expected"},
