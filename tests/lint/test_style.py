@@ -4,7 +4,7 @@ import os
 import subprocess
 
 import pytest
-from harness import ROOT
+from harness import BUILD, ROOT
 from rules import layers, named_tests, registered, source, version
 
 OF_A_FILE = (layers.include_direction, registered.registered_cases)
@@ -45,6 +45,10 @@ def test_each_source_file_has_tests_that_name_it():
 
 def test_clang_format(sources):
     expect_success("clang-format", "--dry-run", "--Werror", *(f.path for f in sources if f.is_c))
+
+
+def test_clang_tidy_on_new_files():
+    expect_success("tests/lint/clang-tidy", BUILD)
 
 
 def test_shellcheck(sources):
