@@ -9,6 +9,8 @@ import server
 from harness import BUILD, ROOT
 
 MIN_OPEN_FILES = 4096  # a test opens 1,000 connections
+# All tests in these directories have the marker `ci`.
+DIRECTORIES_IN_CI = ("tests/integration/upgrade/", "tests/lint/")
 
 
 def prepend(variable, *directories):
@@ -27,6 +29,13 @@ def pytest_configure():
         raise pytest.UsageError(
             f"cannot find '{server.binary()}': run `pip install -e .`, or set GRADFOLD_BUILD"
         )
+
+
+@pytest.hookimpl(tryfirst=True)  # before -m selects
+def pytest_collection_modifyitems(items: list) -> None:
+    for item in items:
+        if item.nodeid.startswith(DIRECTORIES_IN_CI):
+            item.add_marker(pytest.mark.ci)
 
 
 def pytest_report_header():

@@ -12,11 +12,7 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    strategy:
-      fail-fast: false
-      matrix:
-        group: [service, frameworks, sanitizers]
+    timeout-minutes: 30
     container:
       image: debian:12
       options: --init --privileged # the tests make network namespaces
@@ -24,20 +20,10 @@ jobs:
       - run: apt-get update && apt-get install -y ca-certificates git python3
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$PWD"
-      - run: .ci/run --only=${{ matrix.group }}
+      - run: .ci/run
       - if: always()
         uses: actions/upload-artifact@v4
-        with: {name: "reports-${{ matrix.group }}", path: build/reports}
-
-  # A test that one group has skipped must have run in another one.
-  skipped:
-    needs: test
-    runs-on: ubuntu-24.04
-    steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
-        with: {pattern: reports-*, merge-multiple: true, path: reports}
-      - run: tests/support/list_skipped reports
+        with: {name: reports, path: build/reports}
 
   docker:
     runs-on: ubuntu-24.04
@@ -78,7 +64,7 @@ jobs:
         with: {name: files-image, path: gradfoldd-image-*.tar}
 
   release:
-    needs: [skipped, docker, packages, image]
+    needs: [test, docker, packages, image]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

@@ -29,7 +29,7 @@ def run_with(tree, suites):
         '[{"name": "release", "generator": "Ninja", "binaryDir": "build/release"}]}'
     )
     done = subprocess.run(
-        [tree / "tests/run", "ci", "--only=ctest", "--no-install"],
+        [tree / "tests/run", "all", "--only=ctest", "--no-install"],
         env={"PATH": os.environ["PATH"]},
         capture_output=True,
         text=True,

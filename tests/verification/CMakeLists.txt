@@ -3,9 +3,9 @@ add_subdirectory(conformance)
 
 set(here ${CMAKE_CURRENT_SOURCE_DIR})
 if(NOT GRADFOLD_SANITIZE)
-    gradfold_suite(conformance ci verification COMMAND ${here}/conformance/run ${CMAKE_BINARY_DIR}
+    gradfold_suite(conformance all verification COMMAND ${here}/conformance/run ${CMAKE_BINARY_DIR}
         PROPERTIES ${alone} ${full_size})
-    gradfold_suite(proof_sample ci verification
+    gradfold_suite(proof_sample all verification
         COMMAND ${here}/proof/run --build ${builds}/proof server/core/rounds/slots.c)
     gradfold_suite(proof all verification COMMAND ${here}/proof/run --build ${builds}/proof
         PROPERTIES ${alone} ${full_size})

@@ -9,6 +9,7 @@ import unittest
 import urllib.error
 import urllib.request
 
+import pytest
 import wire
 from case import ServerCase, tensor
 from wire import F32, node
@@ -59,6 +60,7 @@ class Admin(ServerCase):
             self.assertIn(word, text)
 
     @unittest.skipUnless(shutil.which("promtool"), "promtool is not installed")
+    @pytest.mark.slow
     def test_metrics_please_promtool(self):
         self.prepared()
         done = subprocess.run(

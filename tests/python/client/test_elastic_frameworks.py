@@ -15,6 +15,11 @@ STEPS, N = 11, 2
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of JAX, about Flax
 
 
+def slow(*values):
+    """Only `tests/run all` installs JAX and MLX."""
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
 def batch(step, index):
     x = np.random.default_rng([step, index]).standard_normal((8, 4), np.float32)
     return x, x.sum(axis=1, keepdims=True)
@@ -131,7 +136,7 @@ def train(client, name, training, *arguments, until=None):
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-@pytest.mark.parametrize("training", [with_torch, with_flax, with_jax, with_mlx])
+@pytest.mark.parametrize("training", [with_torch, slow(with_flax), slow(with_jax), slow(with_mlx)])
 def test_workers_that_replace_each_other_end_as_one_worker(client, name, caplog, training, dtype):
     def begin_both(open_loop, state, dtype):
         """The undisturbed worker also begins the other job, with the same weights."""
@@ -157,8 +162,8 @@ def test_workers_that_replace_each_other_end_as_one_worker(client, name, caplog,
         (with_torch, "BatchNorm", "a micro-batch has changed the state.*'model.1.(running|num)"),
         (with_torch, "no scheduler", "undone and repeated.*param_groups.0.lr"),
         (with_torch, "no optimizer", "undone and repeated"),
-        (with_flax, "nnx.jit", "a micro-batch has changed the state"),
-        (with_jax, "old name", "undone and repeated.*'weights.w'"),
+        slow(with_flax, "nnx.jit", "a micro-batch has changed the state"),
+        slow(with_jax, "old name", "undone and repeated.*'weights.w'"),
     ],
 )
 def test_a_natural_mistake_shows_with_one_worker(client, name, training, mistake, text):
@@ -166,6 +171,7 @@ def test_a_natural_mistake_shows_with_one_worker(client, name, training, mistake
         train(client, name, training, "float32", mistake)
 
 
+@pytest.mark.slow
 def test_float64_of_mlx_keeps_its_bits(client, name):
     mx = pytest.importorskip("mlx.core")
     state = {"w": mx.array([1 + 2**-40], mx.float64)}
@@ -173,6 +179,7 @@ def test_float64_of_mlx_keeps_its_bits(client, name):
     assert np.asarray(state["w"]).tolist() == [1 + 2**-40]
 
 
+@pytest.mark.slow
 def test_a_weak_type_of_jax_stays(client, name):
     jax = pytest.importorskip("jax")
     state = {"rate": jax.numpy.asarray(0.1), "all": jax.numpy.full(2, 3), "f": jax.nn.relu}
@@ -192,6 +199,7 @@ def test_an_average_that_begins_in_the_memory_of_its_model_leaves_the_model_alon
     assert state["average"]["weight"].equal(2 * first.weight)
 
 
+@pytest.mark.slow
 def test_jax_arrays_of_a_device_are_saved_as_those_of_the_host(monkeypatch):
     jax = pytest.importorskip("jax")
     values = jax.numpy.arange(6.0).reshape(2, 3)

@@ -134,7 +134,11 @@ def test_each_push_is_checked_though_its_structure_is_known(client, name):
         client.push(job, len(forms), 0, 0, {"w": W.view(np.int32)})
 
 
-@pytest.mark.parametrize("module", ["torch", "jax.numpy", "mlx.core"])
+# Only `tests/run all` installs these.
+JAX_AND_MLX = [pytest.param(module, marks=pytest.mark.slow) for module in ("jax.numpy", "mlx.core")]
+
+
+@pytest.mark.parametrize("module", ["torch", *JAX_AND_MLX])
 def test_arrays_of_frameworks_are_summed_also_in_bfloat16(client, name, module):
     library = pytest.importorskip(module)
     full = library.asarray(W.copy())
@@ -155,7 +159,7 @@ def test_arrays_of_frameworks_are_summed_also_in_bfloat16(client, name, module):
             assert {type(array) for array in result["full"] + result["half"]} == {type(full)}
 
 
-@pytest.mark.parametrize("module", ["numpy", "torch", "jax.numpy", "mlx.core"])
+@pytest.mark.parametrize("module", ["numpy", "torch", *JAX_AND_MLX])
 @pytest.mark.parametrize("dtype", ["float16", "float32", "int32"])
 def test_a_sum_has_the_type_that_was_pushed(client, name, module, dtype):
     library = pytest.importorskip(module)
@@ -177,6 +181,7 @@ def test_a_sum_has_the_dtype_of_its_node_in_the_library_that_was_pushed(client, 
     assert sums["w"].dtype == torch.float32 and sums["w"].tolist() == W.tolist()
 
 
+@pytest.mark.slow
 def test_a_sum_is_not_rounded_to_fit_into_jax(client, name):
     jnp = pytest.importorskip("jax.numpy")
     job = client.create_job(name, [Node("w", (), "f64")], 1)
@@ -184,6 +189,7 @@ def test_a_sum_is_not_rounded_to_fit_into_jax(client, name):
     assert client.push_pull(job, 0, 0, 1, {"w": jnp.float32(1)})[1]["w"].item() == 1 + 2.0**-40
 
 
+@pytest.mark.slow
 def test_a_container_of_jax_is_a_tree(client, name):
     jax = pytest.importorskip("jax")
 

@@ -254,6 +254,7 @@ def check(server, name, *programs):
         assert with_gradfold == with_gloo and second[program] == [with_gloo] * 2, program
 
 
+@pytest.mark.slow
 def test_scripts_without_libraries(far, name):
     check(far, name, gathered_negatives, mean_of_a_metric, uneven_data, sparse_embedding)
 

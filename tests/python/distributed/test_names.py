@@ -56,6 +56,7 @@ def named(backend, is_bound, rank):
     return servers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "backend, is_bound, expected",
     [
@@ -79,6 +80,7 @@ def with_one_gpu(rank):
         assert total == part.size()
 
 
+@pytest.mark.slow
 def test_ranks_that_share_a_gpu_can_split_their_group(far, name):
     gpus.run(with_one_gpu, [2, 1], far.where, name, backend=None, gpus=1)
 

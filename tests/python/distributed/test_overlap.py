@@ -11,6 +11,8 @@ from server import wait_until
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
+ON_GPU = pytest.param(gpus.DEVICE, marks=[pytest.mark.gpu, pytest.mark.slow])
+
 
 def calls_made():
     return dist.group.WORLD._get_backend(torch.device("cpu")).calls_made()
@@ -65,7 +67,7 @@ def overlapping_calls(folder, device, rank):
     assert many.view(-1).tolist() == [6] + 99 * [3]
 
 
-@pytest.mark.parametrize("device", ["cpu", pytest.param(gpus.DEVICE, marks=pytest.mark.gpu)])
+@pytest.mark.parametrize("device", ["cpu", ON_GPU])
 def test_calls_overlap_unless_one_writes_memory_of_another(address, name, tmp_path, device):
     run = ranks.run if device == "cpu" else gpus.run
     run(functools.partial(overlapping_calls, tmp_path, device), [1, 1], address, name)
@@ -100,7 +102,7 @@ def prefetching_step(gate, device, rank):
         assert layer.weight.grad.to_local().cpu().equal(weight.grad.cpu().chunk(2)[rank])
 
 
-@pytest.mark.parametrize("device", ["cpu", pytest.param(gpus.DEVICE, marks=pytest.mark.gpu)])
+@pytest.mark.parametrize("device", ["cpu", ON_GPU])
 def test_fsdp2_computes_during_its_prefetch(address, name, tmp_path, device):
     run = ranks.run if device == "cpu" else gpus.run
     run(functools.partial(prefetching_step, tmp_path / "gate", device), [1, 1], address, name)

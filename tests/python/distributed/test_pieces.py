@@ -81,6 +81,7 @@ def all_collectives(rank):
     return [name for name, is_right in results.items() if not is_right], pinned()
 
 
+@pytest.mark.slow
 def test_each_collective_is_right_and_pins_few_buffers(far, name):
     for wrong, pinned_bytes in gpus.run(all_collectives, [2, 1], far.where, name):
         assert wrong == []
@@ -110,6 +111,7 @@ def train(buffer_bytes, rank):
     return layers[0].weight.cpu().sum().item(), pinned()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["none", "int8"])
 def test_the_size_of_the_buffers_changes_no_bit_of_a_training(far, name, compression):
     small, large = (

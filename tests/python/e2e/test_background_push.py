@@ -121,6 +121,7 @@ def compare_with_and_without(_, rounding, pushes_alone):
     return places
 
 
+@pytest.mark.slow
 @pytest.mark.gpu
 @pytest.mark.parametrize("rounding, pushes_alone", [("off", "0"), ("fine", "0"), ("off", "1")])
 def test_a_program_may_overwrite_what_it_has_pushed(rounding, pushes_alone):
@@ -197,6 +198,7 @@ def count_allocations_of_threads(_):
     return counts
 
 
+@pytest.mark.slow
 @pytest.mark.gpu
 def test_the_thread_allocates_neither_device_memory_nor_pinned_memory():
     counts = call(count_allocations_of_threads)
@@ -296,6 +298,7 @@ def push_nan(_):
     assert train("job")[0] == train_without_thread()[0]
 
 
+@pytest.mark.slow
 @pytest.mark.gpu
 def test_the_next_push_raises_a_nan_and_the_job_is_unharmed():
     call(push_nan)

@@ -56,6 +56,7 @@ def parallel(rank):
     return ddp, usual_cost(range(STEPS), functools.partial(plain_step, model, sgd(model), rank))
 
 
+@pytest.mark.slow
 def test_the_backend_sleeps_for_the_inputs_and_for_both_copies_of_a_collective(address, name):
     for ddp, fsdp2 in gpus.run(parallel, [1, 1], address, name):
         assert ddp <= 3 * (2 + 2)  # buckets, and buffers of two dtypes
@@ -110,6 +111,7 @@ def in_streams(rank):
     return other.cpu().unique().tolist()
 
 
+@pytest.mark.slow
 @pytest.mark.gpu
 def test_the_backend_is_right_with_the_streams_of_its_callers(address, name):
     assert gpus.run(in_streams, [1, 1], address, name) == [[7]] * 2

@@ -144,6 +144,7 @@ def test_an_elastic_worker_joins_over_the_network_with_the_token_of_the_guide(tm
 
 
 @pytest.mark.skipif(not importlib.util.find_spec("optax"), reason="needs jax and optax")
+@pytest.mark.slow
 def test_the_elastic_loop_for_jax_fits_a_line_and_is_exported(tmp_path):
     (tmp_path / "fit.py").write_text(pasted("docs/recipes.md", "# fit.py", "python"))
     script = """serve fit

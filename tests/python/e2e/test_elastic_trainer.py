@@ -88,7 +88,7 @@ EPOCHS |= {"include_num_input_tokens_seen": "non_padding", "logs_train_loss": Tr
 @pytest.mark.parametrize(
     "options",
     [
-        {},
+        pytest.param({}, marks=pytest.mark.ci),
         pytest.param(EARLY, marks=pytest.mark.slow),
         pytest.param(EPOCHS, marks=pytest.mark.exhaustive),
     ],

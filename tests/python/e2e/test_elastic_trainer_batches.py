@@ -49,6 +49,7 @@ BEST = {"eval_strategy": "steps", "save_strategy": "steps", "save_steps": 1}
 BEST |= {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options, rounding",
     [
@@ -70,6 +71,7 @@ def test_batch_norm_has_the_statistics_of_the_plain_script(training, name, optio
     assert without_work(after_join_and_kill(training(name, **options))) == without_work(alone)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "flaw, text",
     [
@@ -81,6 +83,7 @@ def test_batch_norm_that_cannot_be_chained_is_refused(training, name, flaw, text
     assert text in training(name, script=scripts.norms, flaw=flaw).start("A").refusal("A")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -106,6 +109,7 @@ def test_groups_that_span_batches_have_the_update_of_the_plain_script(training, 
         assert "workers busy" not in many.log("B")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "script, options, text",
     [
@@ -147,6 +151,7 @@ def test_a_third_worker_for_two_batches_gets_advice_whose_trial_changes_no_bit(t
     assert re.search("2 of 3 .*size=1 .*steps=8 .*kept the gradient", line_about_workers(many))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

@@ -51,6 +51,7 @@ def language_model(is_tied=True, freezes=True):
     return model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_tied", [True, False], ids=["tied", "untied"])
 def test_a_trainer_with_frozen_parts(name, is_tied):
     model = language_model(is_tied)
@@ -70,6 +71,7 @@ def test_a_trainer_with_frozen_parts(name, is_tied):
             after_recipe(different)
 
 
+@pytest.mark.slow
 def test_steps_with_batch_norm(name):
     model, optimizer = steps_trainings.new_model()
     steps = Steps(model, steps_trainings.table().split(5), 2, {"optimizer": optimizer}, job=name)

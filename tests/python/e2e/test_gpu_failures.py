@@ -79,6 +79,7 @@ def collect_in_a_fork(_):
     return status_of_fork(lambda: gc.collect() * 0)
 
 
+@pytest.mark.slow
 @pytest.mark.gpu
 def test_a_forked_loader_can_collect_a_dropped_model(address, name):
     assert gpus.run(collect_in_a_fork, [1, 1], address, name) == [0, 0]

@@ -196,6 +196,7 @@ def assert_same_training(weights, expected, limit=1e-3):
     assert np.linalg.norm(weights - expected) < limit * np.linalg.norm(update)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 def test_a_new_process_continues_the_plain_training(kind, in_new_process, address, name):
     undisturbed = in_new_process(train, kind, address, f"{name}-undisturbed")
@@ -239,6 +240,7 @@ def test_local_steps_refuse_complex_weights():
         LocalSteps(torch.optim.Adam([weight]))
 
 
+@pytest.mark.slow
 @pytest.mark.gpu
 def test_a_new_process_continues_the_plain_training_on_a_gpu(address, name):
     gpus.call(train, "fused", address, name, "mixed", LAST_STEP_OF_FIRST_WORKER, "cuda")

@@ -184,6 +184,7 @@ OTHERS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.gpu
 @pytest.mark.parametrize(
     "row", [*SAMPLE, *(pytest.param(row, marks=pytest.mark.exhaustive) for row in OTHERS)]
@@ -211,6 +212,7 @@ def count_waits_of_a_step(_):
     return count.waits
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(gpus.IS_REAL, reason="only the stand-in counts waits")
 def test_a_push_and_a_mean_of_many_tensors_wait_once_each(address, name):
     assert gpus.run(count_waits_of_a_step, [1], address, name, backend=None) == [2]
@@ -227,6 +229,7 @@ def random_numbers_without_stacks():
     return draws() == expected
 
 
+@pytest.mark.slow
 @pytest.mark.gpu
 def test_seeding_a_batch_reaches_the_gpu_and_formats_no_stack():
     assert gpus.call(random_numbers_without_stacks)
@@ -312,6 +315,7 @@ def compare_device_with_host(_):
         assert len(on_device) == 3 and on_device == on_host
 
 
+@pytest.mark.slow
 def test_gradients_that_pass_through_many_pinned_buffers_give_the_means_of_the_host(address, name):
     gpus.run(compare_device_with_host, [1], address, name, backend=None)
 

@@ -36,6 +36,7 @@ def result_parts(client, job):
     return [part for part in client.parts(job) if part.startswith("results")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", scripts.SHARED)
 def test_a_second_worker_takes_the_results_of_the_first(team, client, script):
     two = team(scripts.with_trainer, 2, name=script, is_staggered=True)
@@ -49,6 +50,7 @@ def test_a_second_worker_takes_the_results_of_the_first(team, client, script):
     assert not result_parts(client, two.job)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", scripts.NOT_SHARED)
 def test_what_cannot_be_shared_is_computed_by_each_worker_which_says_why_once(team, script):
     two = team(scripts.with_trainer, 2, name=script)
@@ -66,6 +68,7 @@ def test_three_workers_on_a_long_path_get_the_metrics_of_one(tmp_path, running, 
         assert far.result() == team(scripts.with_trainer, 1, name="generate").result()
 
 
+@pytest.mark.slow
 def test_nobody_waits_for_a_worker_that_dies_with_a_claim(team):
     three = team(scripts.with_fault, 3, victim=1)
     three.processes[1].join(120 * SCALE)

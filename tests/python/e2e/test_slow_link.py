@@ -40,6 +40,7 @@ def run_client(machine, variables):
     return machine.shell(f"{variables} {sys.executable} -c {shlex.quote(CLIENT)} 2>&1 || true")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting, least, most", [("", 0.3, 0.7), ("off", 1.0, 2.0)])
 def test_bytes_on_a_slow_link(tmp_path, setting, least, most):
     with Network(tmp_path, machines=1) as network:
@@ -52,6 +53,7 @@ def test_bytes_on_a_slow_link(tmp_path, setting, least, most):
         assert least < int(counters[8]) / BYTES < most  # sent
 
 
+@pytest.mark.slow
 def test_damaged_answer_is_an_error(tmp_path):
     with Network(tmp_path, machines=1, start_server=False) as network:
         server = network.server

@@ -142,6 +142,7 @@ def saved_file(address, job, device, folder):
     return tensors, {key: (a.dtype, a.shape, a.tobytes()) for key, a in arrays.items()}
 
 
+@pytest.mark.slow
 def test_a_gpu_saves_the_same_bytes_as_the_cpu(address, name, tmp_path):
     on_gpu = gpus.call(saved_file, address, name, DEVICE, str(tmp_path))
     assert on_gpu == gpus.call(saved_file, address, f"{name}-cpu", "cpu", str(tmp_path))
@@ -166,6 +167,7 @@ def count_copies_of_saving(address, job):
     return count.waits, count.to_host_bytes / (3 * 448 * 4096)
 
 
+@pytest.mark.slow
 def test_a_pass_over_the_state_waits_once_for_each_pinned_buffer(address, name):
     waits, passes = gpus.call(count_copies_of_saving, address, name)
     assert passes < 2.1  # for the hash and for the upload
@@ -213,6 +215,7 @@ def end_with_faults(address, job, folder, fault):
     return messages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault, count, text", [("error", 3, "CUDA error"), ("flip", 2, "two copies from its device")]
 )
@@ -239,6 +242,7 @@ def load_with_flipped_bit(address, job):
     assert not state["optimizer"].state
 
 
+@pytest.mark.slow
 def test_a_faulty_read_during_a_load_leaves_the_state_intact(address, name):
     gpus.call(load_with_flipped_bit, address, name)
 
@@ -253,6 +257,7 @@ def end_on_broken_gpu(address, job):
     return gradfold.read_checkpoint(gradfold.Client(address), job, allow_older=True).step
 
 
+@pytest.mark.slow
 def test_a_broken_gpu_saves_no_result(address, name):
     assert gpus.call(end_on_broken_gpu, address, name) == 0
 
@@ -276,6 +281,7 @@ def train_with_rounded_local_steps(address, job, device):
     return [weight.mean().item() for weight in weights]
 
 
+@pytest.mark.slow
 def test_rounded_local_steps_on_a_gpu_change_the_weights_as_on_the_cpu(address, name):
     on_gpu = gpus.call(train_with_rounded_local_steps, address, name, DEVICE)
     on_cpu = train_with_rounded_local_steps(address, f"{name}-cpu", "cpu")
@@ -293,5 +299,6 @@ def count_waits_of_a_rounded_replica():
     return count.waits
 
 
+@pytest.mark.slow
 def test_a_rounded_replica_does_not_wait_for_each_matrix():
     assert gpus.call(count_waits_of_a_rounded_replica) <= 3

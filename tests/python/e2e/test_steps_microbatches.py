@@ -132,6 +132,7 @@ def work(address, fatal_step):
     train("job", fatal_step=fatal_step, microbatches=3, checkpoint_every=2)
 
 
+@pytest.mark.ci
 def test_a_kill_within_a_micro_batch_changes_no_bit(address):
     victim = forkserver.fork(work, address, 3)
     victim.join(60 * SCALE)

@@ -59,8 +59,9 @@ def rows(slow, exhaustive):
 
 @pytest.mark.parametrize(
     "row",
-    rows(
-        ["ddp cpu 2x1", "fsdp2 cuda 1x2"],
+    [pytest.param("ddp cpu 2x1", marks=[pytest.mark.slow, pytest.mark.ci])]
+    + rows(
+        ["fsdp2 cuda 1x2"],
         ["ddp cpu 1x3", "fsdp2 cpu 2x1", "hsdp cpu 2x2", "ddp cuda 2x1", "fsdp2 cuda 2x2"],
     ),
 )

@@ -41,6 +41,7 @@ def leaving_at(step):
     return scripts.Stop, "on_step_end", step
 
 
+@pytest.mark.slow
 def test_a_stop_in_any_hook_ends_only_its_worker_and_loses_no_step(run, name):
     steps = []
     for event, step in (
@@ -101,6 +102,7 @@ def test_a_skipped_epoch_reads_nothing_and_calls_no_callback(run, name):
     assert "skips earlier epochs, and so _Watch.on_epoch_end()" in late.log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -197,6 +199,7 @@ def test_workers_may_differ_only_in_what_changes_no_result(run, name):
     assert run(name, model={"scale": 1 + 2e-7}, **local).weights == close_to(run(None))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", scripts.DERIVED)
 def test_a_model_with_derived_weights_trains_and_resumes(run, name, kind):
     options = {"arrays": [kind], "eval_strategy": "no", "optim": "sgd"}

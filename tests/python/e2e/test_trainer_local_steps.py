@@ -21,6 +21,7 @@ elastic_trainings = pytest.importorskip("elastic_trainings")
 OUTER_STEPS = {"local_steps": 4, "microbatches": 3}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options, count",
     [
@@ -49,6 +50,7 @@ def steps_with(key, result):
     return [line["step"] for line in result["log"] if key in line]
 
 
+@pytest.mark.slow
 def test_local_steps_keep_the_data_and_the_schedule_and_delay_the_callbacks(training, client, name):
     plain, alone = plain_and_alone(training, name, elastic=OUTER_STEPS)
     assert gradfold.read_checkpoint(client, f"{name}-alone").step == 6
@@ -68,6 +70,7 @@ def test_local_steps_keep_the_data_and_the_schedule_and_delay_the_callbacks(trai
     assert torch.cosine_similarity(*updates, dim=0) > 0.7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -97,6 +100,7 @@ def test_local_steps_have_the_same_bits_after_any_faults(training, tmp_path, nam
         assert without_work(many.result(worker)) == without_work(alone.result("A"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options, text",
     [
@@ -116,6 +120,7 @@ def test_what_local_steps_cannot_serve_is_refused(training, name, options, text)
     assert text in training(name, elastic=OUTER_STEPS, **options).start("A").refusal("A")
 
 
+@pytest.mark.slow
 def test_requests_of_callbacks_take_effect_at_the_end_of_their_outer_step(training, name):
     options = {"flaw": "a callback for chosen steps", "logging_steps": 100, "eval_steps": 100}
     options |= {"save_strategy": "steps", "save_steps": 5}
@@ -128,6 +133,7 @@ def test_requests_of_callbacks_take_effect_at_the_end_of_their_outer_step(traini
     assert log.count("fewer than 8 outer steps of 4 local steps") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flaw", ["a request before an event", "a request after a copy"])
 def test_no_callback_erases_a_request_that_waits(training, name, flaw):
     options = {"flaw": flaw, "max_steps": 12, "save_strategy": "no"}
@@ -136,6 +142,7 @@ def test_no_callback_erases_a_request_that_waits(training, name, flaw):
     assert [path.name for path in (alone.folder / "A").glob("checkpoint-*")] == ["checkpoint-10"]
 
 
+@pytest.mark.slow
 def test_a_new_job_from_the_last_checkpoint_makes_no_further_step(training, name):
     first = training(name, max_steps=13, elastic=OUTER_STEPS).start("A")
     first.result("A")
@@ -143,6 +150,7 @@ def test_a_new_job_from_the_last_checkpoint_makes_no_further_step(training, name
     assert training(f"{name}-2", resumes=True, **options).start("A").result("A")["output"][0] == 13
 
 
+@pytest.mark.slow
 def test_shares_without_labels_do_not_lower_the_logged_loss(training, name):
     options = {"flaw": "batches without labels", "max_steps": 12, "learning_rate": 1e-5}
     alone = (
@@ -152,17 +160,20 @@ def test_shares_without_labels_do_not_lower_the_logged_loss(training, name):
     assert alone["output"][1] == pytest.approx(untrained_loss, rel=0.01)
 
 
+@pytest.mark.slow
 def test_a_worker_with_different_local_steps_is_refused(training, name):
     many = training(name)
     many.start("A", elastic=OUTER_STEPS).result("A")
     assert "local_steps=4" in many.start("B", elastic=OUTER_STEPS | {"local_steps": 8}).refusal("B")
 
 
+@pytest.mark.slow
 def test_the_checks_compute_four_batches_and_no_replica(training, name):
     alone = training(name, elastic=OUTER_STEPS).start("A").result("A")
     assert alone["computed"] == 3 * 31 + 4  # three epochs of 31 batches
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flaw", [exhaustive(None), "a different loss"])
 def test_a_worker_that_computes_something_else_is_warned(training, name, flaw):
     many = training(name, elastic=OUTER_STEPS, dropout=0.2)

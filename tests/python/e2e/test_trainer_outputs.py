@@ -36,6 +36,7 @@ def work_with_hub(path, *arguments):
     WORK(path, *arguments)
 
 
+@pytest.mark.slow
 def test_one_worker_uploads_and_a_further_start_uploads_again(training, name, monkeypatch):  # noqa: F811
     monkeypatch.setattr(elastic_trainings, "work", work_with_hub)
     many = training(name, push_to_hub=True, max_steps=5, save_steps=2, eval_strategy="no")
@@ -59,6 +60,7 @@ class Interrupt(transformers.TrainerCallback):
         raise KeyboardInterrupt
 
 
+@pytest.mark.slow
 def test_a_retry_reports_and_a_finished_job_holds_no_lock(address, name, tmp_path, monkeypatch):
     elastic_trainings.torch.set_num_threads(1)
     monkeypatch.setenv("GRADFOLD_SERVER", address)

@@ -17,6 +17,7 @@ from gradfold._trainer import own_batches
 LOADS_ALL = "each worker loads all batches"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", scripts.SCRIPTS)
 def test_the_model_and_the_log_are_those_of_the_plain_script(tmp_path, address, name, script):
     team = teams_of(tmp_path, address, name)
@@ -34,6 +35,7 @@ def test_the_model_and_the_log_are_those_of_the_plain_script(tmp_path, address, 
             assert three.count("loaded", worker) == three.count("computed", worker)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "floats, is_worthwhile",
     [

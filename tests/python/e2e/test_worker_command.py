@@ -739,6 +739,7 @@ def test_each_visible_gpu_gets_a_worker_and_one_may_fail(start, running, tmp_pat
     assert "the worker on GPU 1 has ended with status 1" in command.output()
 
 
+@pytest.mark.slow
 def test_a_script_that_chooses_its_gpu_gets_one_worker_there(start, running, tmp_path):
     variables = gpus.variables(tmp_path, gpus=2) | {"CUDA_VISIBLE_DEVICES": "0,1"}
     script = "CUDA_VISIBLE_DEVICES=1 python pretends.py ."

@@ -18,6 +18,7 @@ def reads_a_device_pointer():
     return ctypes.string_at(torch.ones(4, device="cuda").data_ptr(), 4)
 
 
+@pytest.mark.slow
 def test_the_host_cannot_read_device_memory():
     with pytest.raises(AssertionError, match=f"exit status is {-signal.SIGSEGV}"):
         gpus.call(reads_a_device_pointer)
@@ -31,6 +32,7 @@ def misuses_the_device():
         torch.ones(4, device="cuda").double()
 
 
+@pytest.mark.slow
 def test_kernels_refuse_tensors_of_the_host_and_on_request_float64():
     gpus.call(misuses_the_device)
 
@@ -44,6 +46,7 @@ def copies_to_the_host():
     return before, host.sum().item(), count.to_host_bytes, count.waits, count.spinning_waits
 
 
+@pytest.mark.slow
 def test_a_copy_to_pinned_memory_arrives_when_the_host_waits():
     assert gpus.call(copies_to_the_host) == (0, 4, 16, 1, 1)
 
@@ -57,6 +60,7 @@ def allocates():
     return count.device_peak, count.device_bytes
 
 
+@pytest.mark.slow
 def test_a_counted_peak_is_that_of_the_block():
     assert gpus.call(allocates) == (32 << 20, 0)
 
@@ -70,6 +74,7 @@ def reads_in_another_stream(waits):
     return fakecuda.counters()["races"]
 
 
+@pytest.mark.slow
 def test_a_race_fails_the_test():
     assert gpus.call(reads_in_another_stream, True) == 0
     assert gpus.call(reads_in_another_stream, False, may_race=True) == 1
@@ -81,6 +86,7 @@ def uses_the_first_gpu():
     torch.ones(1, device="cuda")
 
 
+@pytest.mark.slow
 def test_a_context_on_the_gpu_of_another_rank_fails_the_test():
     with pytest.raises(AssertionError, match="local_rank=1 .* context device=0"):
         gpus.call(uses_the_first_gpu, gpus=2, LOCAL_RANK="1")
@@ -96,6 +102,7 @@ def has_a_fault():
     fakecuda.fault(-1)
 
 
+@pytest.mark.slow
 def test_after_a_fault_each_call_fails():
     gpus.call(has_a_fault)
 
@@ -107,10 +114,12 @@ def sums(rank):
     return total.tolist(), count.nccl_calls, count.to_host_bytes
 
 
+@pytest.mark.slow
 def test_nccl_sums_without_the_host():
     assert gpus.run(sums, [2], None, backend="nccl") == [([3, 3, 3], 1, 0)] * 2
 
 
+@pytest.mark.slow
 def test_nccl_refuses_ranks_that_share_a_gpu():
     with pytest.raises(AssertionError, match="invalid usage"):
         gpus.run(sums, [2], None, backend="nccl", gpus=1)

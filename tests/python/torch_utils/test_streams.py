@@ -3,6 +3,7 @@
 
 import fakecuda
 import gpus
+import pytest
 from gpus import DEVICE, torch
 
 from gradfold._torch_utils import streams
@@ -21,5 +22,6 @@ def there_and_back():
     return count.pinned_peak, count.pageable_bytes, count.spinning_waits + count.stream_waits
 
 
+@pytest.mark.slow
 def test_tensors_of_any_size_and_stride_share_one_pinned_buffer():
     assert gpus.call(there_and_back) == (4096, 0, 0)
