@@ -27,6 +27,7 @@ class Arguments(transformers.TrainingArguments):
         super().__post_init__()
         if self.new_size is None:
             self.new_size = 3 * self.per_device_train_batch_size
+        self.fsdp_config = {"min_num_params": 0, "xla": False, "xla_fsdp_grad_ckpt": False}
 
 
 class Config(transformers.LlamaConfig):

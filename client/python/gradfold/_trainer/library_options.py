@@ -25,6 +25,8 @@ SET_KEY = "(options that the script has set)"
 _ABSENT: Any = object()
 _WHOLE_DICT_LENGTH = 20_000  # of a longer dict, the settings have only a checksum
 _EMPTY: tuple[Any, ...] = (None, "", [], {})  # libraries write these in place of each other
+_OFF: tuple[Any, ...] = (None, False, "default")  # a library's own entries in a plain dict
+_FILLED_DICTS = {"fsdp_config", "rope_parameters"}  # a helper of `__post_init__()` completes these
 _LABEL_NAMES = ("id2label", "label2id")  # the library converts these, but the script chooses them
 _ADVICE = (
     "Only one side has this option, and not with its default. Remove it from the script, or use "
@@ -70,7 +72,7 @@ def _filled_names(owner: Any) -> set[str]:
         for function in filter(inspect.isfunction, functions)
         for instruction in dis.get_instructions(inspect.unwrap(function))
         if instruction.opname == "STORE_ATTR"
-    }.difference(_LABEL_NAMES)
+    }.difference(_LABEL_NAMES) | _FILLED_DICTS
 
 
 class _Options:
@@ -130,13 +132,13 @@ def _names_in(of_job: Mapping[str, Any], own: Mapping[str, Any]) -> list[str]:
 
 
 def _dicts_agree(options: _Options, name: str, of_job: Any, own: Any) -> bool:
-    """A library may add entries to a plain dict, such as `rope_parameters`, or remove some."""
+    """A library may add entries to a plain dict, such as `fsdp_config`, or remove some."""
     only_own = {key: value for key, value in own.items() if key not in of_job}
     if any(of_job[key] != own[key] for key in of_job.keys() & own.keys()):
         return False
     if name in options.filled:  # the library has written its own switches into the dict
-        only_own = {key: value for key, value in only_own.items() if value}
-        of_job = {key: value for key, value in of_job.items() if value or key in own}
+        only_own = {key: value for key, value in only_own.items() if value not in _OFF}
+        of_job = {key: value for key, value in of_job.items() if value not in _OFF or key in own}
     if of_job.keys() - own.keys():
         return False
     common = {key: value for key, value in own.items() if key not in only_own}
