@@ -88,6 +88,7 @@ def train(job, library, options, interrupted_at=None):
 
     torch.manual_seed(0)
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2}
+    sizes["transformers.js_config"] = {"kv_cache_dtype": {"fp16": "float16", "q4f16": "float16"}}
     model = transformers.LlamaForCausalLM(new("config", vocab_size=9, num_hidden_layers=1, **sizes))
     lora = new("lora", r=2, target_modules=["q_proj"])
     lora.eva_config = new("eva")

@@ -190,9 +190,10 @@ class LibraryOptions:
 
     def _find(self, key: str) -> tuple[str, str] | None:
         """Returns the prefix and the option's name, or None for a setting of gradfold itself."""
-        for prefix in self._groups:
+        for prefix, options in self._groups.items():
             name = key.removeprefix(prefix)
-            if key.startswith(prefix) and name.isidentifier() and key != "local_steps":
+            is_option = name in options.values or (name.isidentifier() and key != "local_steps")
+            if key.startswith(prefix) and is_option:
                 return prefix, name
         return None
 
