@@ -14,17 +14,20 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+import numpy as np
 import xxhash
 
 from gradfold._elastic import state_trees
 from gradfold._elastic.adapter import Lines
 from gradfold._training import origin
+from gradfold._training.batches import Batch, floats_of
 from gradfold._training.sketches import Sketch
 from gradfold._training.step_batches import Position
 
 _BASE_MODEL, _POSITION, _FIRST_FLOATS = "base model", "data position", "first_floats"
 _CLAMPED_NORM = 1e9  # from here on, the two formats treat the elements of a sketch differently
-_ROUNDING_OF_NORM = 0.05  # format 1 adds the squares in float32
+_DATA_SUMS, _DATA_MAX = 13, 1e30
+_ROUNDING_OF_DATA = 1e-3  # as a fraction of the norm
 
 
 class Required(Exception):
@@ -41,6 +44,20 @@ def is_format_of(definition: str) -> bool:
 def add_rows(hasher: xxhash.xxh32, table: Any) -> None:
     """Adds a table of Arrow to the checksum of a dataset."""
     hasher.update(repr(sorted(table.to_pydict().items())).encode())
+
+
+def sketch_of_data(batches: list[Batch]) -> Sketch:
+    """Returns what a job of `Steps` records of the floats in step 0."""
+    generator = np.random.RandomState(0)
+    norm, sums = 0.0, np.zeros(_DATA_SUMS)
+    for tensor in floats_of(batches):
+        if not tensor.is_complex():
+            values = tensor.detach().cpu().double().reshape(-1).numpy()
+            values = np.where(np.abs(values) < _DATA_MAX, values, 0)
+            rows = np.pad(values, (0, -len(values) % _DATA_SUMS)).reshape(-1, _DATA_SUMS)
+            sums += (2.0 * generator.randint(2, size=len(rows)) - 1) @ rows
+            norm = math.hypot(norm, np.linalg.norm(values))
+    return [norm, *sums.tolist()]
 
 
 def without_paths(of_job: Lines, own: Lines) -> Lines:
@@ -73,30 +90,32 @@ class _BaseModel:
 
 
 class _PositionWithFloats:
-    """Of the first step's floats, both formats have only the norm in common."""
+    """Compares the job's sketch of the first step's floats, and saves that again."""
 
-    def __init__(self, position: Position, job_origin: origin.Origin) -> None:
-        self._position, self._origin = position, job_origin
-        self._first_floats: list[float] = []
+    def __init__(self, position: Position, job_origin: origin.Origin, first_floats: Sketch) -> None:
+        self._position, self._origin, self._first_floats = position, job_origin, first_floats
 
     def state_dict(self) -> dict[str, Any]:
         return {**self._position.state_dict(), _FIRST_FLOATS: self._first_floats}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         position = dict(saved)
-        self._first_floats = position.pop(_FIRST_FLOATS)
-        norm = self._first_floats[0]
-        is_close = math.isclose(norm, self._origin.norm_of_data, rel_tol=_ROUNDING_OF_NORM)
-        if norm < _CLAMPED_NORM and not is_close:
+        of_job, own = position.pop(_FIRST_FLOATS), self._first_floats
+        if math.dist(of_job, own) > _ROUNDING_OF_DATA * max(of_job[0], own[0]):
             raise self._origin.different_data()
+        self._first_floats = of_job
         self._position.load_state_dict(position)
 
 
-def convert_state(state: dict[str, Any]) -> str | None:
-    """Gives gradfold's own parts of a state the form of format 0. Returns the origin's new key."""
+def convert_state(state: dict[str, Any], first_floats: Sketch) -> str | None:
+    """Gives gradfold's own parts of a state the form of format 0. Returns the origin's new key.
+
+    Args:
+        first_floats: The result of `sketch_of_data()`, which only `Steps` needs.
+    """
     job_origin = state.pop(origin.STATE_KEY)
     if _POSITION in state:
-        state[_POSITION] = _PositionWithFloats(state[_POSITION], job_origin)
+        state[_POSITION] = _PositionWithFloats(state[_POSITION], job_origin, first_floats)
         return None
     state[_BASE_MODEL] = _BaseModel(job_origin)
     return _BASE_MODEL
