@@ -163,6 +163,11 @@ def test_a_worker_that_lacks_an_option_which_the_job_has_set_is_refused(undistur
     assert f"have '{line}', but this worker has no '{key}'" in str(refusal.value)
 
 
+def with_rope(**entries):
+    usual = {"rope_type": "yarn", "factor": 2.0, "rope_theta": 10000.0}
+    return {"config": {"rope_parameters": usual | entries}}
+
+
 @pytest.mark.parametrize(
     "first, second, key",
     [
@@ -171,6 +176,8 @@ def test_a_worker_that_lacks_an_option_which_the_job_has_set_is_refused(undistur
         ({"optimizer": {"weight_decay": 0}}, {}, "the optimizer's group 0: weight_decay"),
         ({"lora": {"alpha_pattern": {"q_proj": 3}}}, {}, "peft_config.default.alpha_pattern"),
         ({}, {"eva": {"rho": 3.0}}, "peft_config.default.eva_config.rho"),
+        (with_rope(), with_rope(truncate=False), "model.config.rope_parameters"),
+        (with_rope(truncate=False), with_rope(), "model.config.rope_parameters"),
     ],
 )
 def test_an_option_that_both_versions_know_must_be_equal(undisturbed, name, first, second, key):

@@ -25,7 +25,7 @@ SET_KEY = "(options that the script has set)"
 _ABSENT: Any = object()
 _WHOLE_DICT_LENGTH = 20_000  # of a longer dict, the settings have only a checksum
 _EMPTY: tuple[Any, ...] = (None, "", [], {})  # libraries write these in place of each other
-_OFF: tuple[Any, ...] = (None, False, "default")  # a library's own entries in a plain dict
+_UNSET: tuple[Any, ...] = (None, "default")  # a library's own entries in a plain dict
 _FILLED_DICTS = {"fsdp_config", "rope_parameters"}  # a helper of `__post_init__()` completes these
 _LABEL_NAMES = ("id2label", "label2id")  # the library converts these, but the script chooses them
 _ADVICE = (
@@ -137,8 +137,10 @@ def _dicts_agree(options: _Options, name: str, of_job: Any, own: Any) -> bool:
     if any(of_job[key] != own[key] for key in of_job.keys() & own.keys()):
         return False
     if name in options.filled:  # the library has written its own switches into the dict
-        only_own = {key: value for key, value in only_own.items() if value not in _OFF}
-        of_job = {key: value for key, value in of_job.items() if value not in _OFF or key in own}
+        # Elsewhere, a missing switch can mean True, as "truncate" does in `rope_parameters`.
+        off = (*_UNSET, False) if name == "fsdp_config" else _UNSET
+        only_own = {key: value for key, value in only_own.items() if value not in off}
+        of_job = {key: value for key, value in of_job.items() if value not in off or key in own}
     if of_job.keys() - own.keys():
         return False
     common = {key: value for key, value in own.items() if key not in only_own}
