@@ -13,6 +13,7 @@ import transformers  # noqa: E402
 import gradfold  # noqa: E402
 import gradfold.testing  # noqa: E402
 import gradfold.transformers  # noqa: E402
+from gradfold._trainer import settings  # noqa: E402
 from gradfold._trainer.library_options import LibraryOptions  # noqa: E402
 
 STEPS, INTERRUPTED_AT = 4, 2
@@ -194,4 +195,24 @@ def test_a_job_without_the_list_of_set_options_is_accepted(undisturbed, name, mo
     with pytest.raises(gradfold.AlreadyExists, match="'seed=42', not 'seed=1'"):
         train(name, OLD, {"arguments": {"seed": 1}})
     first_step, weights = train(name, OLD, {})
+    assert first_step > 0 and weights == undisturbed
+
+
+def test_the_first_entries_of_a_long_dict_are_compared_in_an_old_job(
+    undisturbed, name, monkeypatch
+):
+    with monkeypatch.context() as as_in_0_18:
+        as_in_0_18.setattr(LibraryOptions, "lines", lambda *_: {})
+        begin(name, OLD, with_rope())
+    with pytest.raises(gradfold.AlreadyExists, match=r'"factor": 2\.0.*"factor": 4\.0'):
+        train(name, OLD, with_rope(factor=4.0))
+    assert train(name, OLD | {"config": ConfigWithLongerDict}, with_rope())[0] > 0
+
+
+def test_a_job_that_has_recorded_a_path_in_a_short_dict_continues(undisturbed, name, monkeypatch):
+    options = {"config": {"tower": {"path": "/models/tower", "size": 1}}}
+    with monkeypatch.context() as as_in_0_17:
+        as_in_0_17.setattr(settings, "_is_path", lambda value: False)
+        begin(name, OLD, options)
+    first_step, weights = train(name, OLD, options)
     assert first_step > 0 and weights == undisturbed

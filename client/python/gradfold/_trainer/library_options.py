@@ -177,6 +177,34 @@ def _difference(
     return Difference(key, _text(of_job), _text(own))
 
 
+def _first_entries(beginning: str) -> dict[str, Any]:
+    """Returns the entries that are complete in the beginning of a dict's text."""
+    while beginning := beginning.rpartition(",")[0]:
+        with contextlib.suppress(json.JSONDecodeError):
+            return dict(json.loads(beginning + "}"))
+    return {}
+
+
+def _may_be(shortened: str, key: str, options: _Options, name: str, own: Any) -> bool:
+    """Older jobs have only the checksum and the beginning of a long dict."""
+    beginning = shortened.partition(" ")[2]
+    has_options = options.inner(name) is not None or name in options.filled
+    if not has_options or not beginning.startswith("{"):
+        return False
+    if isinstance(own, dict):
+        of_job = {
+            entry: value for entry, value in _first_entries(beginning).items() if entry in own
+        }
+        if _difference(key, options, name, of_job, {entry: own[entry] for entry in of_job}, set()):
+            return False
+    log_line(
+        f"'{key}' differs from the job's, as it does after an upgrade of a library. The job "
+        "continues, because it has recorded only a checksum of those options",
+        is_warning=True,
+    )
+    return True
+
+
 class LibraryOptions:
     """All objects from which a Trainer's settings come, by the prefix of their keys."""
 
@@ -224,24 +252,13 @@ class LibraryOptions:
             return as_text
         options, value = self._groups[prefix], self._compared[key] if key in own else _ABSENT
         text = of_job.get(key)
+        if value is not _ABSENT:
+            forms = value, options.values[name]  # format 0 has the paths in a dict, too
+            if any(text == adapter.shortened(adapter.whole_text(form)) for form in forms):
+                return None
         is_shortened = text is not None and text.startswith("#")
         if is_shortened and value is not _ABSENT:
-            return None if self._may_be(str(text), key, options, name) else as_text
+            return None if _may_be(str(text), key, options, name, value) else as_text
         saved = _ABSENT if text is None else text if is_shortened else json.loads(text)
         set_in_job = set(json.loads(of_job.get(SET_KEY, "[]")))
         return _difference(key, options, name, saved, value, set_in_job)
-
-    def _may_be(self, shortened: str, key: str, options: _Options, name: str) -> bool:
-        """Compares an option with a checksum, which is all that older jobs have of a long dict."""
-        values = self._compared[key], options.values[name]
-        if shortened in (adapter.shortened(adapter.whole_text(value)) for value in values):
-            return True
-        has_options = options.inner(name) is not None or name in options.filled
-        if not has_options or not shortened.partition(" ")[2].startswith("{"):
-            return False
-        log_line(
-            f"'{key}' differs from the job's, as it does after an upgrade of a library. The job "
-            "continues, because it has recorded only a checksum of those options",
-            is_warning=True,
-        )
-        return True
