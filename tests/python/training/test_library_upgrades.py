@@ -31,6 +31,15 @@ class Arguments(transformers.TrainingArguments):
         self.fsdp_config = {"min_num_params": 0, "xla": False, "xla_fsdp_grad_ckpt": False}
 
 
+class ArgumentsThatDeriveOnce(Arguments):
+    def __post_init__(self):
+        is_derived = hasattr(self, "_is_derived")
+        super().__post_init__()
+        if is_derived:
+            raise ValueError("two options that exclude each other are set")
+        self._is_derived = True
+
+
 class Config(transformers.LlamaConfig):
     new_scale: float = 1.0
 
@@ -125,8 +134,12 @@ def begin(job, library, options):
 
 @pytest.mark.parametrize(
     "first, second",
-    [(OLD, NEW | {"config": ConfigWithLongerDict}), (NEW, OLD)],
-    ids=["adds", "removes"],
+    [
+        (OLD, NEW | {"config": ConfigWithLongerDict}),
+        (OLD, NEW | {"arguments": ArgumentsThatDeriveOnce}),
+        (NEW, OLD),
+    ],
+    ids=["adds", "derives once", "removes"],
 )
 def test_options_with_their_defaults_do_not_strand_a_job(undisturbed, name, first, second):
     begin(name, first, {})

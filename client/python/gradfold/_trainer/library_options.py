@@ -116,9 +116,12 @@ class _Options:
         if not hasattr(self._owner, "__post_init__"):
             return False
         trial = copy.copy(self._owner)
-        with contextlib.suppress(Exception):  # the library refuses the value beside the others
+        with contextlib.suppress(Exception):  # the option cannot be assigned
             setattr(trial, name, copy.deepcopy(given))
-            trial.__post_init__()
+            with contextlib.suppress(
+                Exception
+            ):  # GRPOConfig refuses the values that it has derived
+                trial.__post_init__()
             return _are_equal(getattr(trial, name), getattr(self._owner, name))
         return False
 
