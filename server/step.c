@@ -96,6 +96,9 @@ static void carry_out_action(struct io_loop *l, const struct event *event, struc
     case ACTION_ABANDON:
         net_abandon(l->net, action->peer);
         break;
+    case ACTION_PROBE:
+        net_probe(action->peer);
+        break;
     case ACTION_FOLD:
         logging_fold(s, action->task);
         if (action->task->batch->is_small || !start_fold(l, action->task)) {

@@ -405,6 +405,24 @@ const struct command_option close_options[] = {
     OPTION_HELP,
 };
 
+/* An empty round would take the place of a retained one, which may have the only model. With a
+ * quorum, only the pushes of final workers count. */
+static enum exit_status check_has_pushes(const gf_job *job, uint64_t number)
+{
+    const bool has_quorum = job->quorum < job->world_size;
+    for (const gf_round *round = job->rounds; round < job->rounds + job->n_rounds; round++) {
+        const bool is_empty = round->pushes == 0 || (has_quorum && round->n_final_workers == 0);
+        if (round->round == number && round->state == GF_ROUND_OPEN && is_empty)
+            return print_failure(STATUS_FAILED,
+                                 "cannot close round %" PRIu64 " of job '%s': no worker has %s, so "
+                                 "its empty sums would replace the earlier ones. Start a worker, "
+                                 "or delete the job",
+                                 number, job->name,
+                                 round->pushes == 0 ? "pushed to it" : "made its final push");
+    }
+    return STATUS_DONE;
+}
+
 enum exit_status close_command(const struct command_line *line)
 {
     const char *name = line->operands[0];
@@ -414,10 +432,12 @@ enum exit_status close_command(const struct command_line *line)
     gf_error error;
     gf_round_state state = GF_ROUND_OPEN;
     enum exit_status status = command_connect(line, &client);
-    if (status == STATUS_DONE && command_line_text(line, "round") == NULL) {
+    if (status == STATUS_DONE)
         status = fetch_job(client, name, &job);
-        round = status == STATUS_DONE ? job->open_round : 0;
-    }
+    if (status == STATUS_DONE && command_line_text(line, "round") == NULL)
+        round = job->open_round;
+    if (status == STATUS_DONE && !has_checkpoint_part(client, job)) /* the server refuses those */
+        status = check_has_pushes(job, round);
     if (status == STATUS_DONE) {
         gf_code code =
             gf_round_close(client, name, NULL, round, GF_DEFAULT_TIMEOUT, &state, &error);

@@ -27,7 +27,8 @@ static const struct command commands[] = {
     {"close", "close a round without the missing workers", "JOB", "JOB", 1,
      "Closes a round with the pushes that have arrived so far, without waiting for the\n"
      "missing workers, and opens the next round. Closing a round that is already\n"
-     "closed has no effect.",
+     "closed has no effect. A round without pushes is refused, because its empty sums\n"
+     "would replace a retained round.",
      RUN(close)},
     {"delete", "delete jobs", "JOB...", "JOB", INT_MAX,
      "Deletes jobs and their sums. Workers that are waiting for a deleted job get the\n"

@@ -8,7 +8,9 @@
 #include "access/environment.h"
 #include "access/token.h"
 #include "lib/buffer.h"
+#include "lib/goodbye.h"
 #include "lib/op.h"
+#include "lib/own_pushes.h"
 #include "lib/view.h"
 #include "link/report.h"
 #include "link/request_queue.h"
@@ -43,6 +45,7 @@ static void client_free(gf_client *client)
     link_each (link, client)
         link_free(link);
     known_jobs_forget(client, NULL, NULL);
+    own_pushes_free(client);
     free((void *)(uintptr_t)client->options.ca_file);
     free((void *)(uintptr_t)client->options.cert_file);
     free((void *)(uintptr_t)client->options.key_file);
@@ -102,6 +105,7 @@ static gf_client *client_new(size_t n, const gf_options *options)
     pthread_condattr_destroy(&monotonic);
     list_init(&client->buffers);
     list_init(&client->views);
+    list_init(&client->earlier_pushes);
     list_init(&client->known_jobs.list);
     if (driver_init(client))
         return client;
@@ -340,7 +344,7 @@ void gf_shutdown(gf_client *client)
     pthread_mutex_unlock(&client->lock);
 }
 
-void gf_close(gf_client *client)
+static void client_close(gf_client *client, bool says_goodbye)
 {
     if (client == NULL)
         return;
@@ -351,10 +355,24 @@ void gf_close(gf_client *client)
         if (link->segments.n_ends > 0)
             event_loop_nudge(client);
     client_cancel_requests(client);
+    if (says_goodbye) {
+        goodbye_say(client);
+        client_cancel_requests(client);
+    }
     buffers_closed(client);
     views_closed(client);
     pthread_mutex_unlock(&client->lock);
     client_free(client);
+}
+
+void gf_close(gf_client *client)
+{
+    client_close(client, true);
+}
+
+void gf_abort(gf_client *client)
+{
+    client_close(client, false);
 }
 
 /* Adds what a server has answered. The smallest limit is used. */

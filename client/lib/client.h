@@ -42,6 +42,8 @@ struct gf_client {
     struct list views;     /* all gf_view that read memory of the server */
     struct mapping *zeros; /* zeroed memory that views show for sums without contributions */
     struct known_jobs known_jobs;
+    struct list earlier_pushes;  /* see lib/own_pushes.h */
+    unsigned goodbyes_in_flight; /* see lib/goodbye.c */
 
     struct link_options options; /* has no token and no name; owns the names of files */
     size_t n_links;

@@ -20,6 +20,7 @@ struct known_job {
     struct job_address address; /* the texts lie behind this structure */
     uint64_t id;                /* id of the part; 0: unknown */
     const struct link *also_on; /* another server that has the part; NULL: none was found */
+    struct own_rounds own;
 };
 
 static const char *part_name(struct job_address address)
@@ -27,17 +28,21 @@ static const char *part_name(struct job_address address)
     return address.part != NULL ? address.part : "";
 }
 
-static size_t address_text_bytes(struct job_address address)
+size_t job_address_text_bytes(struct job_address address)
 {
     return strlen(address.job) + strlen(part_name(address)) + 2;
 }
 
-/* room: for address_text_bytes() */
-static struct job_address address_copy(struct job_address address, char *room)
+struct job_address job_address_copy(struct job_address address, char *room)
 {
     char *part = stpcpy(room, address.job) + 1;
     memcpy(part, part_name(address), strlen(part_name(address)) + 1);
     return (struct job_address){address.link, room, part};
+}
+
+bool job_addresses_are_equal(struct job_address a, struct job_address b)
+{
+    return a.link == b.link && strcmp(a.job, b.job) == 0 && strcmp(part_name(a), part_name(b)) == 0;
 }
 
 static void known_job_free(struct known_jobs *jobs, struct known_job *known)
@@ -51,8 +56,7 @@ static struct known_job *known_job_find(struct known_jobs *jobs, struct job_addr
 {
     list_each (entry, &jobs->list) {
         struct known_job *known = list_entry(entry, struct known_job, entry);
-        if (known->address.link != address.link || strcmp(known->address.job, address.job) != 0 ||
-            strcmp(known->address.part, part_name(address)) != 0)
+        if (!job_addresses_are_equal(known->address, address))
             continue;
         list_remove(entry);
         list_append(jobs->list.next, entry);
@@ -65,9 +69,10 @@ static struct known_job *known_job_find(struct known_jobs *jobs, struct job_addr
 static struct known_job *known_job_need(struct known_jobs *jobs, struct job_address address)
 {
     struct known_job *known = known_job_find(jobs, address);
-    if (known != NULL || (known = calloc(1, sizeof *known + address_text_bytes(address))) == NULL)
+    if (known != NULL ||
+        (known = calloc(1, sizeof *known + job_address_text_bytes(address))) == NULL)
         return known;
-    known->address = address_copy(address, (char *)(known + 1));
+    known->address = job_address_copy(address, (char *)(known + 1));
     if (jobs->n == KNOWN_MAX)
         known_job_free(jobs, list_entry(jobs->list.prev, struct known_job, entry));
     list_append(jobs->list.next, &known->entry);
@@ -101,8 +106,18 @@ gf_code known_jobs_id(gf_client *client, struct job_address address, uint64_t *i
 void known_jobs_learn(gf_client *client, struct job_address address, uint64_t id, bool replaces)
 {
     struct known_job *known = known_job_need(&client->known_jobs, address);
-    if (known != NULL && (replaces || known->id == 0))
-        known->id = id;
+    if (known == NULL || (!replaces && known->id != 0))
+        return;
+    if (known->id != 0 && known->id != id) /* the pushes were for a deleted job */
+        known->own = (struct own_rounds){0};
+    known->id = id;
+}
+
+struct own_rounds *known_jobs_own_rounds(gf_client *client, struct job_address address, bool adds)
+{
+    struct known_jobs *jobs = &client->known_jobs;
+    struct known_job *known = adds ? known_job_need(jobs, address) : known_job_find(jobs, address);
+    return known != NULL ? &known->own : NULL;
 }
 
 void known_jobs_forget(gf_client *client, const char *job, const char *part)
@@ -158,13 +173,13 @@ static gf_code question_submit(gf_client *client, struct link *link, struct job_
                                uint32_t number, gf_error *error)
 {
     Gradfold__V1__ListJobs list = GRADFOLD__V1__LIST_JOBS__INIT;
-    struct question *question = calloc(1, sizeof *question + address_text_bytes(address));
+    struct question *question = calloc(1, sizeof *question + job_address_text_bytes(address));
     if (question == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a request");
     question->request.kind = &question_kind;
     question->request.ended = question_ended;
     question->client = client;
-    question->address = address_copy(address, (char *)(question + 1));
+    question->address = job_address_copy(address, (char *)(question + 1));
     question->number = number;
     list.job = (char *)(uintptr_t)address.job;
     request_begin(link, &question->request, QUESTION_MS);

@@ -30,6 +30,29 @@ struct job_address {
     const char *part; /* NULL or "": the part without a name */
 };
 
+bool job_addresses_are_equal(struct job_address a, struct job_address b);
+
+/* Copies the texts to `room`, which has job_address_text_bytes(). */
+struct job_address job_address_copy(struct job_address address, char *room);
+size_t job_address_text_bytes(struct job_address address);
+
+/* A push to a numbered round. */
+struct own_round {
+    bool exists;
+    uint64_t round;
+    uint32_t worker;
+};
+
+/* The last pushes of the program to a part: see lib/own_pushes.h. */
+struct own_rounds {
+    struct own_round submitted; /* the last one that has not been refused */
+    struct own_round standing;  /* the last one that has ended without a refusal */
+    bool has_conflict;          /* a push to the round of `submitted` has got GF_CONFLICT */
+};
+
+/* NULL: the handle does not know the part, or with `adds`, has no memory. Hold the lock. */
+struct own_rounds *known_jobs_own_rounds(gf_client *client, struct job_address address, bool adds);
+
 /* Sets *id to that of the part, or to 0 if the handle knows none. GF_ALREADY_EXISTS: the part was
  * also found on another server. Do not hold the lock. */
 gf_code known_jobs_id(gf_client *client, struct job_address address, uint64_t *id, gf_error *error);

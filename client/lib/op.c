@@ -39,6 +39,8 @@ static bool op_is_complete(const struct gf_op *op)
 static void op_part_ended(struct request *request)
 {
     struct gf_op *op = request->owner;
+    if (request == op->push && op->watcher != NULL)
+        op->watcher->push_ended(op);
     if (request == op->push && request->outcome.code != GF_OK && op->pull != NULL)
         request_done(op->pull, &request->outcome);
     if (request == op->push && --op->client->pushes_in_flight == 0)
@@ -71,6 +73,8 @@ static gf_code op_submit(struct gf_op *op, bool background, gf_error *error)
         code = report(error, GF_CLIENT_CANCELLED, "the handle was closed");
     else if (background)
         code = background_start(client, error);
+    if (code == GF_OK && op->watcher != NULL)
+        code = op->watcher->begin(op, background, error);
     if (code == GF_OK) {
         client->overlaps_calls |= client->pushes_in_flight > 0;
         atomic_store_explicit(&op->complete, false, memory_order_relaxed);
@@ -153,6 +157,8 @@ void gf_op_free(gf_op *op)
         event_loop_ended(client);
         pthread_mutex_unlock(&client->lock);
     }
+    if (op->watcher != NULL)
+        op->watcher->free(op);
     request_free(op->push);
     request_free(op->pull);
     request_free(op->other);
@@ -240,6 +246,8 @@ gf_code gf_op_wait(gf_op *op, gf_error *error)
 {
     if (!op_is_complete(op))
         choice_wait(op->client, &(struct choice){&op, 1}, NEVER);
+    if (op->watcher != NULL)
+        op->watcher->outcome_read(op);
     return op_outcome(op, error);
 }
 

@@ -10,6 +10,17 @@
 #include "gradfold/communicator.h"
 #include "lib/client.h"
 
+struct gf_op;
+
+/* What a layer above learns of an operation. The first two functions run with the lock. */
+struct op_watcher {
+    /* Before the requests are submitted. An error ends the submission. */
+    gf_code (*begin)(struct gf_op *op, bool background, gf_error *error);
+    void (*push_ended)(struct gf_op *op);   /* may change the outcome of the push */
+    void (*outcome_read)(struct gf_op *op); /* the handle may be closed */
+    void (*free)(struct gf_op *op);         /* the handle may be closed */
+};
+
 struct gf_op {
     gf_client *client;    /* must not be used once `complete` is set: it may be closed */
     atomic_bool complete; /* once it is set, the library does not touch the operation */
@@ -17,7 +28,9 @@ struct gf_op {
     uint64_t ended_ms;    /* when the last request ended, by clock_now_ms() */
     struct request *push;
     struct request *pull;
-    struct request *other; /* the request of a call without tensors */
+    struct request *other;            /* the request of a call without tensors */
+    const struct op_watcher *watcher; /* NULL: none */
+    void *watched;                    /* belongs to the watcher */
 };
 
 /* Returns an operation without requests, or NULL without memory. */

@@ -33,7 +33,8 @@ struct pull_request {
     gf_gradient *gradients;
     size_t n;
     bool no_wait;
-    Gradfold__V1__Blob blob; /* has_bytes: the pull asks for this blob of a checkpoint */
+    Gradfold__V1__Blob blob;        /* has_bytes: the pull asks for this blob of a checkpoint */
+    Gradfold__V1__OwnPush own_push; /* has_round: the handle has pushed to the part */
     gf_view *view; /* owned until the caller takes it; NULL: the sums go to the caller's memory */
     bool copies_view; /* the sums may come as a view, and are then copied to the caller's memory */
     gf_pull_result result;
@@ -74,6 +75,7 @@ static gf_code pull_prepare(struct link *link, struct request *request, gf_error
     op.nodes = nodes;
     op.n_nodes = pull->n;
     op.blob = pull->blob.has_bytes ? &pull->blob : NULL;
+    op.own_push = pull->own_push.has_round ? &pull->own_push : NULL;
     SET(&op, wait_ms, pull_wait_ms(pull, clock_now_ms()));
     if (link->traced && op.wait_ms > TRACED_WAIT_MS)
         op.wait_ms = TRACED_WAIT_MS;
@@ -364,6 +366,37 @@ static const struct request_kind pull_kind = {
     .free = pull_request_free,
 };
 
+static int compare_nodes(const void *first, const void *second)
+{
+    const uint64_t a = *(const uint64_t *)first, b = *(const uint64_t *)second;
+    return (a > b) - (a < b);
+}
+
+/* A gradient whose `node` is not set is for node 0, and would get that node's sum. */
+static gf_code pull_check_nodes_differ(const gf_pull_args *args, gf_error *error)
+{
+    const size_t n = args->n_gradients;
+    size_t ascending = 1;
+    while (ascending < n && args->gradients[ascending - 1].node < args->gradients[ascending].node)
+        ascending++;
+    if (ascending == n)
+        return GF_OK;
+    uint64_t *nodes = malloc(n * sizeof *nodes);
+    if (nodes == NULL)
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu nodes", n);
+    for (size_t i = 0; i < n; i++)
+        nodes[i] = args->gradients[i].node;
+    qsort(nodes, n, sizeof *nodes, compare_nodes);
+    gf_code code = GF_OK;
+    for (size_t i = 1; i < n && code == GF_OK; i++)
+        if (nodes[i] == nodes[i - 1])
+            code = report(error, GF_INVALID_ARGUMENT,
+                          "cannot pull node %" PRIu64 " twice: set .node in each gf_gradient",
+                          nodes[i]);
+    free(nodes);
+    return code;
+}
+
 static gf_code pull_check(const gf_pull_args *args, gf_error *error)
 {
     if (args->job == NULL)
@@ -374,7 +407,7 @@ static gf_code pull_check(const gf_pull_args *args, gf_error *error)
         if (args->gradients[i].data == NULL && args->gradients[i].bytes > 0)
             return report(error, GF_INVALID_ARGUMENT, "pull: node %" PRIu64 ": data is NULL",
                           args->gradients[i].node);
-    return GF_OK;
+    return pull_check_nodes_differ(args, error);
 }
 
 static bool is_worth_a_view(const gf_pull_args *args, bool is_chunk)
@@ -421,6 +454,20 @@ gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct pul
     else
         request_free(&pull->request);
     return code;
+}
+
+struct job_address pull_address(struct request *request)
+{
+    return (struct job_address){request->link, pull_of(request)->job, pull_of(request)->part};
+}
+
+void pull_set_own_push(struct request *request, uint64_t round, uint32_t worker, bool has_conflict)
+{
+    Gradfold__V1__OwnPush *own = &pull_of(request)->own_push;
+    gradfold__v1__own_push__init(own);
+    SET(own, round, round);
+    SET(own, worker, worker);
+    own->has_has_conflict = own->has_conflict = has_conflict;
 }
 
 void pull_take_result(struct request *request, gf_pull_result *result)

@@ -18,5 +18,11 @@ struct pull_options {
 gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct pull_options options,
                          struct request **request, gf_error *error);
 
+/* The texts belong to the request. */
+struct job_address pull_address(struct request *request);
+
+/* Sets the message OwnPush. Call it before the submission. */
+void pull_set_own_push(struct request *request, uint64_t round, uint32_t worker, bool has_conflict);
+
 /* Returns the result of a successful pull. The first call gives the view to the caller. */
 void pull_take_result(struct request *request, gf_pull_result *result);

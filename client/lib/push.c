@@ -162,6 +162,7 @@ static gf_code push_accept(struct link *link, struct request *request,
 static void push_request_free(struct request *request)
 {
     free(push_of(request)->joined);
+    free(push_of(request)->message.after);
 }
 
 static const struct request_kind push_kind = {
@@ -366,6 +367,10 @@ gf_code push_request_new(gf_client *client, const gf_push_args *args, struct pus
     push->client = client;
     push->options = options;
     push->job_id = args->job_id;
+    if (options.is_of_program)
+        SET(&push->message, promises_goodbye, true);
+    if (options.is_of_program && args->weight == 0)
+        SET(&push->message, lacks_weight, true);
     if (options.partial_sum != NULL)
         *(push->message.partial_sum = &push->partial_sum) = *options.partial_sum;
     if (options.blob != NULL)
@@ -402,6 +407,17 @@ void push_copy_to(struct request *request, gf_buffer *buffer)
     push->buffers[push->n_buffers++] = buffer;
     for (size_t i = 0; i < push->tensors.n_nodes; i++)
         push->tensors.buffers[i] = buffer_id(buffer);
+}
+
+const Gradfold__V1__Push *push_message(const struct request *request)
+{
+    return &((const struct push_request *)request)->message;
+}
+
+void push_set_after(struct request *request, uint64_t *sequences, size_t n)
+{
+    push_of(request)->message.after = sequences;
+    push_of(request)->message.n_after = n;
 }
 
 void push_result(const struct request *request, gf_push_result *result)

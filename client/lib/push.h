@@ -4,8 +4,9 @@
 #include "lib/client.h"
 
 struct push_options {
-    bool learns_id; /* the handle remembers the job that answers */
-    bool is_paired; /* a pull of the same round follows, so the reply may be delayed */
+    bool learns_id;     /* the handle remembers the job that answers */
+    bool is_paired;     /* a pull of the same round follows, so the reply may be delayed */
+    bool is_of_program; /* the push promises a goodbye, and says if it lacks a weight */
     /* For the elastic loop. The messages are copied. NULL: none. */
     struct link *link; /* in place of the link that the name of the job gives */
     const Gradfold__V1__PartialSum *partial_sum;
@@ -22,5 +23,12 @@ uint64_t push_bytes_to_share(const struct request *request);
 
 /* Copies the tensors to the buffer, and sends them from there. Call it before the submission. */
 void push_copy_to(struct request *request, gf_buffer *buffer);
+
+/* The arguments of the push, without its tensors. */
+const Gradfold__V1__Push *push_message(const struct request *request);
+
+/* Names the earlier pushes that must have counted. Takes the array, which malloc() has made. Call it
+ * before the submission. */
+void push_set_after(struct request *request, uint64_t *sequences, size_t n);
 
 void push_result(const struct request *request, gf_push_result *result);

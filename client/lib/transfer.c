@@ -3,6 +3,7 @@
 
 #include "lib/buffer.h"
 #include "lib/op.h"
+#include "lib/own_pushes.h"
 #include "lib/pull.h"
 #include "lib/push.h"
 #include "link/report.h"
@@ -71,7 +72,8 @@ static gf_code transfer_add_push(struct gf_op *op, gf_push_args *args, struct tr
     if (code != GF_OK)
         return code;
     const struct push_options options = {.learns_id = !mode.by_name && args->job_id == 0,
-                                         .is_paired = mode.is_paired};
+                                         .is_paired = mode.is_paired,
+                                         .is_of_program = !mode.by_name};
     code = push_request_new(op->client, args, options, &op->push, error);
     if (code == GF_OK && mode.is_paired && mode.spare != NULL)
         *mode.spare = transfer_share(op, client_timeout_ms(op->client, args->timeout_ms));
@@ -111,6 +113,7 @@ static gf_code transfer_submit(gf_client *client, const gf_push_args *push,
     struct gf_op *made = op_new(client);
     if (made == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for an operation");
+    made->watcher = mode.by_name ? NULL : &own_pushes_watcher;
     mode.is_paired =
         push != NULL && pull != NULL && transfer_is_paired(client, &push_args, &pull_args);
     if (push != NULL)

@@ -54,6 +54,7 @@ static gf_code hello_accept(struct link *link, struct request *request,
         .shared = link->shared,
         .survives = survives(result),
         .heartbeat_ms = result->heartbeat_ms,
+        .takes_goodbye = result->takes_goodbye,
         .lossless = result->lossless && ((struct hello *)request)->offers_lossless,
     };
     for (size_t i = 0; i < result->n_dead_ranks && i < GF_RANKS_MAX; i++)

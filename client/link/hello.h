@@ -23,6 +23,7 @@ struct hello_answer {
     /* While a request has no answer, the server sends something at least this often. 0: it need
      * not. */
     uint32_t heartbeat_ms;
+    bool takes_goodbye;
     bool lossless; /* compressed or raw sections follow this answer: see lossless/sections.h */
 };
 

@@ -18,11 +18,13 @@
 #include "core/requests/pull.h"
 #include "core/requests/push.h"
 #include "core/requests/reply.h"
+#include "core/requests/reused_names.h"
 #include "core/requests/staging.h"
 #include "core/rounds/batch.h"
 #include "core/rounds/jobs.h"
 #include "core/rounds/recording.h"
 #include "core/rounds/round.h"
+#include "core/rounds/seats.h"
 #include "core/state.h"
 
 struct core *core_new(const struct core_config *config)
@@ -57,6 +59,7 @@ struct core *core_new(const struct core_config *config)
     core->members.own.stage = config->is_of_member ? STAGE_WAITING : STAGE_NONE;
     list_init(&core->staging_queue);
     list_init(&core->interrupted);
+    list_init(&core->disputes);
     list_init(&core->due_rounds);
     list_init(&core->ready_pulls);
     list_init(&core->refused_pulls);
@@ -109,6 +112,7 @@ void peer_init(struct peer *peer)
     *peer = (struct peer){0};
     list_init(&peer->pulls);
     list_init(&peer->blob_pulls);
+    list_init(&peer->seats);
     list_init(&peer->intake.link);
     list_init(&peer->intake.wait);
     list_init(&peer->announcement.link);
@@ -169,13 +173,24 @@ static void handle_event(struct core *core, const struct event *event, struct up
         core->lost_until_ms = event->now_ms + LOST_VIEW_MS;
         pull_end(core, event->pull, true);
         break;
-    case EVENT_PEER_LOST: /* core_step() has handled this event */
+    case EVENT_PEER_LOST: /* core_step() has removed the peer */
+        disputes_decide(core, update);
+        break;
+    case EVENT_GOODBYE:
+        event->peer->owes_goodbye = false;
+        seats_note_goodbye(event->peer);
+        disputes_decide(core, update);
+        break;
+    case EVENT_PEER_ANSWERS:
+        event->peer->answered_ms = event->now_ms;
+        disputes_decide(core, update);
         break;
     case EVENT_TICK:
         pull_answer_more(core, update);
         break;
     case EVENT_STOP:
         remove_all_requests(core, update);
+        disputes_decide(core, update);
         break;
     default:
         if (event->kind == EVENT_PUSH && !core->stopping)
@@ -210,7 +225,7 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
 {
     const struct heap *const heaps[] = {&core->pull_deadlines, &core->graces, &core->in_place_waits,
                                         &core->elastic_wakes};
-    uint64_t wake = interrupted_wake_ms(core);
+    uint64_t wake = least(interrupted_wake_ms(core), disputes_wake_ms(core));
     if (reclaim_is_due(core) || !list_empty(&core->changed_jobs) ||
         (!list_empty(&core->due_rounds) && has_leftovers(core)))
         return now_ms;
@@ -305,6 +320,8 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     if (event->now_ms >= core->lost_until_ms)
         core->lost_bytes = 0;
     interrupted_expire(core, event->now_ms);
+    if (event->now_ms >= disputes_wake_ms(core))
+        disputes_decide(core, update);
     handle_event(core, event, update);
     folds_start_due(core, update, event->now_ms);
     wake_changed_jobs(core);

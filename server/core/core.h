@@ -68,9 +68,11 @@ enum event_kind {
     EVENT_SENT,      /* the reply to event.pull is sent: nobody reads its results any more */
     EVENT_VIEW_LOST, /* pull: its client may read the segment forever; never write it again */
     /* Everything else. */
-    EVENT_PEER_LOST, /* peer: its connection is closed, and nobody writes to its staging */
-    EVENT_TICK,      /* time has passed */
-    EVENT_STOP,      /* answer all requests with UNAVAILABLE from now on */
+    EVENT_PEER_LOST,    /* peer: its connection is closed, and nobody writes to its staging */
+    EVENT_GOODBYE,      /* peer: its client ends in an orderly way */
+    EVENT_PEER_ANSWERS, /* peer: its machine has answered since ACTION_PROBE */
+    EVENT_TICK,         /* time has passed */
+    EVENT_STOP,         /* answer all requests with UNAVAILABLE from now on */
 };
 
 /* -- Actions -- */
@@ -122,6 +124,7 @@ enum action_kind {
     ACTION_GRANT,        /* read the body of the peer's push into its staging */
     ACTION_ABANDON,      /* the peer's client uses another connection: read what has arrived, and
                            close this one */
+    ACTION_PROBE,        /* send EVENT_PEER_ANSWERS if the peer's machine answers */
     ACTION_FOLD,         /* call fold_task_run() on any thread, then send EVENT_FOLDED */
     ACTION_STORE,        /* copy sums to the store, then send EVENT_STORED */
     ACTION_FETCH,        /* read a blob from the store, then send EVENT_FETCHED */
@@ -134,7 +137,7 @@ struct action {
     enum action_kind kind;
     union {
         const struct reply *reply;
-        struct peer *peer; /* the peer of ACTION_GRANT and ACTION_ABANDON */
+        struct peer *peer; /* the peer of ACTION_GRANT, ACTION_ABANDON and ACTION_PROBE */
         struct fold_task *task;
         struct sums_copy *copy;
         struct blob_fetch *fetch;
@@ -170,10 +173,19 @@ struct blob_fetch {
 /* -- A connection, as the core sees it -- */
 
 enum intake_state {
-    INTAKE_NONE,    /* the peer may offer a push */
-    INTAKE_WAITING, /* read nothing from the peer until ACTION_GRANT or ACTION_REPLY */
-    INTAKE_GRANTED, /* the body is arriving, or is being copied from the client's memory */
-    INTAKE_REFUSED, /* refused after the grant: drop the body, then send EVENT_BODY_DROPPED */
+    INTAKE_NONE,     /* the peer may offer a push */
+    INTAKE_WAITING,  /* read nothing from the peer until ACTION_GRANT or ACTION_REPLY */
+    INTAKE_GRANTED,  /* the body is arriving, or is being copied from the client's memory */
+    INTAKE_REFUSED,  /* refused after the grant: drop the body, then send EVENT_BODY_DROPPED */
+    INTAKE_DISPUTED, /* there is no push; read nothing from the peer until ACTION_REPLY */
+};
+
+/* A conflict whose refusal waits: see core/requests/reused_names.c. */
+struct dispute {
+    uint64_t since_ms;
+    uint64_t round;
+    uint32_t worker;
+    bool may_be_awaited; /* as in struct seat */
 };
 
 /* The push that a connection is sending, from its checked header (the offer) to its verdict. */
@@ -181,10 +193,11 @@ struct intake {
     enum intake_state state;
     struct push *push;
     struct body_check check;
-    struct list link; /* entry in part.intakes */
+    struct list link; /* entry in part.intakes, or in core.disputes */
     struct list wait; /* entry in part.waiting or in_place.pushes, while INTAKE_WAITING */
     struct action action;
     struct reply reply;
+    struct dispute dispute;     /* valid with INTAKE_DISPUTED */
     struct record record;       /* RECORD_PUSH */
     struct stored_body *stored; /* for the store; the core only passes it on. NULL: none */
 };
@@ -287,7 +300,16 @@ struct peer {
     uint64_t n_pull_nodes;     /* number of nodes in all waiting pulls */
     uint64_t client_id;        /* id that all connections of a client share; 0: unknown */
     char host[LIMIT_HOST + 1]; /* the name that the client gives for its host */
+    struct list seats;         /* struct seat.link: the workers as which the client has acted */
+    uint64_t answered_ms;      /* time of the last EVENT_PEER_ANSWERS; 0: there was none */
+    bool owes_goodbye;         /* so the end of its stream means that the client has vanished */
 };
+
+/* A short nonzero name of the peer's client, which other clients rarely share. */
+static inline uint16_t peer_mark(const struct peer *peer)
+{
+    return (uint16_t)(peer->client_id % UINT16_MAX + 1);
+}
 
 void peer_init(struct peer *peer);
 

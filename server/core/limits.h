@@ -98,6 +98,10 @@ enum {
     IN_PLACE_WAIT_MS = 100 /* a push that could be folded in place waits this long for the others */
 };
 
+enum {
+    DISPUTE_MS = 5000 /* a conflict waits this long for the client of the first push to answer */
+};
+
 /* The system does not tell how long a client that has left reads a view. So the sums count
  * against the limit of all views until no view was lost for this time. */
 #define LOST_VIEW_MS UINT64_C(60000)

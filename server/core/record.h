@@ -65,7 +65,7 @@ struct stored_sums {
 struct node_sum {
     uint32_t contributions; /* 0: the sum is zero, and is not in the memory of the sums */
     uint32_t weight;        /* sum of the weights of the contributions */
-    bool out_of_range;      /* the sum does not fit the node's integer dtype */
+    bool out_of_range;      /* the sum does not fit the node's dtype */
     /* Estimate of the squared norm of the sum; the store does not keep it. */
     double squares;
 };
@@ -152,6 +152,7 @@ struct record {
             uint32_t n_terms;           /* 0: no fold needs the body any more */
             unsigned char *body; /* the tensors, of key.digest.body_bytes; NULL: n_terms is 0 */
             const struct stored_body *stored; /* intake.stored; NULL: none */
+            bool lacks_weight;                /* as in struct push_offer */
         } push;
         struct {
             unsigned char *data;          /* the sum of each node, at its offset in the tape */

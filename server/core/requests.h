@@ -137,7 +137,11 @@ struct push_offer {
     uint32_t worker;
     uint64_t sequence;
     bool final;
-    uint32_t weight; /* how often each tensor is added; the protocol's default is 1 */
+    uint32_t weight;       /* how often each tensor is added; the protocol's default is 1 */
+    bool lacks_weight;     /* the program has given no weight */
+    const uint64_t *after; /* sequences of the worker's earlier pushes, which must have counted */
+    size_t n_after;
+    bool promises_goodbye; /* the client sends Goodbye unless it is killed or fails */
     bool has_checksum;
     uint64_t checksum; /* XXH3-64 of the tensors */
     const struct contribution *contributions;
@@ -157,6 +161,14 @@ struct push_offer {
     struct blob_name blob;
 };
 
+/* The last push to a numbered round that a pull's client has made in the part. */
+struct own_push {
+    bool exists;
+    uint64_t round;
+    uint32_t worker;
+    bool has_conflict; /* a push to this round had got CONFLICT before the pull began */
+};
+
 struct pull_offer {
     const char *job;
     const char *part;
@@ -171,6 +183,7 @@ struct pull_offer {
     uint64_t origin; /* pull_origin() of the sums that the client has partly received */
     bool has_blob;   /* the pull asks for a blob of a checkpoint instead of sums */
     struct blob_name blob;
+    struct own_push own;
 };
 
 struct close_offer {

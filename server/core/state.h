@@ -58,6 +58,7 @@ struct core {
 
     struct list staging_queue; /* struct part.queued: parts with pushes that wait for staging */
     struct list interrupted;   /* struct interrupted.link */
+    struct list disputes;      /* struct intake.link: conflicts that wait, the oldest first */
     struct list due_rounds;    /* struct round.due: rounds that may have something to fold */
     struct list ready_pulls;   /* struct pull.link: pulls whose sums are ready; ticks answer them */
     struct list changed_jobs;  /* struct job.changed: see job_mark_changed() */

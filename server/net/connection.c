@@ -12,6 +12,7 @@
  *      complete and written, the core gets an event.
  *    - INTAKE_REFUSED: the push was refused while its body was being received. Staging is
  *      returned.
+ *    - INTAKE_DISPUTED: the push is refused, but the reason is not known yet. Nothing is read.
  *    - INTAKE_NONE, drop_body: the push was refused at once. The body is read and dropped.
  * 5. flush: the responses of the core (replies.c) are sent.
  *
@@ -19,7 +20,7 @@
  * 6. The client has ended its sending side: it still gets all answers, also those of pulls that
  *    wait. Then the connection is closed. A push whose body is incomplete is dropped. If the
  *    client has closed its whole socket, TCP looks the same until the server sends something: see
- *    find_closed_peer().
+ *    find_closed_peer(). A client that owes a goodbye has vanished, so its pulls do not wait.
  * 7. DRAINING: a frame was invalid, or the server stops. The last responses are sent, then the
  *    server closes its side. Received bytes are dropped until the client closes, or for DRAIN_MS.
  *    Without this wait, the kernel would reset the connection, and the client would lose the
@@ -207,7 +208,7 @@ static bool take_step(struct connection *c)
     }
     if (c->intake == INTAKE_NONE)
         return c->body_left > 0 ? drop_body(c) : read_header(c);
-    if (c->intake == INTAKE_WAITING)
+    if (c->intake == INTAKE_WAITING || c->intake == INTAKE_DISPUTED)
         return false;
     if (c->intake == INTAKE_GRANTED && !c->eof)
         return fill_staging(c);
@@ -348,7 +349,7 @@ static void flush(struct connection *c)
 static bool will_answer(struct connection *c)
 {
     uv_mutex_lock(c->net->config.mutex);
-    bool will = !list_empty(&c->mailed) || c->peer.n_pulls > 0;
+    bool will = !list_empty(&c->mailed) || (c->peer.n_pulls > 0 && !c->peer.owes_goodbye);
     uv_mutex_unlock(c->net->config.mutex);
     return will;
 }
@@ -699,6 +700,7 @@ void connection_sweep(struct connection *c, uint64_t now_ms)
     check_progress(c, now_ms);
     check_bodies(c);
     heartbeat_sweep(c, now_ms);
+    heartbeat_probe(c, now_ms);
     handshake_sweep(c, now_ms);
     authorize_sweep(c);
     if (c->drained_by_ms > 0 && now_ms >= c->drained_by_ms)

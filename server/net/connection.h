@@ -115,6 +115,8 @@ struct connection {
     bool eof;      /* the client will send no more */
     _Atomic bool must_close; /* noted by any loop: the next turn closes the connection */
     _Atomic bool abandoned;  /* the client has a new connection; noted by any loop */
+    _Atomic bool is_doubted; /* the core asks whether the client answers; noted by any loop */
+    uint64_t probed_ms;      /* when the server began to find that out; 0: it does not */
     uint64_t drained_by_ms;  /* when DRAINING ends; 0: responses are still leaving */
 
     /* Spreading over the loops. */
@@ -277,6 +279,9 @@ uint32_t heartbeat_ms(const struct connection *connection);
 
 /* Sends a Heartbeat if it is time. */
 void heartbeat_sweep(struct connection *connection, uint64_t now_ms);
+
+/* Carries out net_probe(), one step in each sweep. */
+void heartbeat_probe(struct connection *connection, uint64_t now_ms);
 
 /* -- ticket.c -- */
 

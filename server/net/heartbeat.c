@@ -9,10 +9,16 @@
  * connection, and the server would take the worker for lost. Other clients just connect again.
  *
  * While the state directory is full, heartbeats say so, because replies may have to wait for it. */
+#include <netinet/in.h>
+#include <netinet/tcp.h>
+#include <poll.h>
+
+#include "core/limits.h"
 #include "net/connection.h"
 
 enum {
     HEARTBEAT_MS_MAX = 3000,
+    KERNEL_TICK_MS = 10, /* the coarsest clock by which TCP tells the age of an acknowledgement */
     HEARTBEATS_PER_IDLE = 2 /* two sweeps of net.c for each heartbeat */
 };
 
@@ -62,4 +68,39 @@ void heartbeat_sweep(struct connection *c, uint64_t now_ms)
     bool free = sender_idle(&c->sender) || sender_held(&c->sender);
     if (!moves && free && c->state == CONNECTION_OPEN && needs_heartbeats(c))
         heartbeat_send(c, now_ms);
+}
+
+/* -- Does a client still answer? -- */
+
+/* An idle client reads nothing, so only its kernel can answer. */
+static bool has_answered_within(const struct connection *c, uint64_t ms)
+{
+    struct pollfd socket = {.fd = c->socket.stream.fd, .events = POLLRDHUP};
+    struct tcp_info info;
+    socklen_t size = sizeof info;
+    if (poll(&socket, 1, 0) != 0)
+        return false;
+    if (c->sharing) /* a Unix socket ends with its process */
+        return true;
+    if (getsockopt(socket.fd, IPPROTO_TCP, TCP_INFO, &info, &size) != 0)
+        return false;
+    return info.tcpi_last_ack_recv <= ms + KERNEL_TICK_MS;
+}
+
+/* The answer counts only at the next sweep. By then, a proxy that has acknowledged the heartbeat for
+ * a client which is gone has usually closed the connection. */
+void heartbeat_probe(struct connection *c, uint64_t now_ms)
+{
+    if (c->state != CONNECTION_OPEN || !c->known)
+        return;
+    if (c->probed_ms == 0 && atomic_exchange(&c->is_doubted, false)) {
+        c->probed_ms = now_ms;
+        if (c->takes_heartbeats && (sender_idle(&c->sender) || sender_held(&c->sender)))
+            heartbeat_send(c, now_ms);
+    } else if (c->probed_ms > 0 && has_answered_within(c, now_ms - c->probed_ms)) {
+        c->probed_ms = 0;
+        connection_submit(c, &(struct event){.kind = EVENT_PEER_ANSWERS, .peer = &c->peer});
+    } else if (c->probed_ms > 0 && now_ms - c->probed_ms >= DISPUTE_MS) {
+        c->probed_ms = 0;
+    }
 }

@@ -30,6 +30,7 @@ static bool is_for_core(const Gradfold__V1__Request *message)
     switch (message->op_case) {
     case GRADFOLD__V1__REQUEST__OP_HELLO:
     case GRADFOLD__V1__REQUEST__OP_KEEP_ALIVE:
+    case GRADFOLD__V1__REQUEST__OP_GOODBYE:
     case GRADFOLD__V1__REQUEST__OP_ADD_BUFFER:
     case GRADFOLD__V1__REQUEST__OP_DROP_BUFFER:
     case GRADFOLD__V1__REQUEST__OP_END_VIEW:
@@ -103,6 +104,7 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
     SET(&parts.hello, protocol, PROTOCOL_VERSION);
     SET(&parts.hello, max_header_bytes, LIMIT_HEADER_BYTES);
     SET(&parts.hello, max_body_bytes, config->max_body_bytes);
+    SET(&parts.hello, takes_goodbye, true);
     SET(&parts.hello, started_us, config->started_us);
     if (config->dead_ranks != NULL) {
         parts.hello.n_dead_ranks = config->dead_ranks->n;
@@ -127,10 +129,10 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
     return CODE_OK;
 }
 
-static enum code answer_keep_alive(struct connection *c, uint64_t id)
+static enum code answer_done(struct connection *c, const Gradfold__V1__Request *message)
 {
     struct encoded parts;
-    encode_done(&parts, id, GRADFOLD__V1__REQUEST__OP_KEEP_ALIVE);
+    encode_done(&parts, message->id, message->op_case);
     connection_answer(c, &parts.response, NO_DESCRIPTOR);
     return CODE_OK;
 }
@@ -161,7 +163,11 @@ static enum code act(struct connection *c, struct incoming *r, struct error *err
     if (message->op_case == GRADFOLD__V1__REQUEST__OP_HELLO)
         return answer_hello(c, r->id, message->hello, error);
     if (message->op_case == GRADFOLD__V1__REQUEST__OP_KEEP_ALIVE)
-        return answer_keep_alive(c, r->id);
+        return answer_done(c, message);
+    if (message->op_case == GRADFOLD__V1__REQUEST__OP_GOODBYE) {
+        connection_submit(c, &(struct event){.kind = EVENT_GOODBYE, .peer = &c->peer});
+        return answer_done(c, message);
+    }
     if (!is_for_core(message))
         return sharing_request(c, message, error);
     if (r->code != CODE_OK) {

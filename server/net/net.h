@@ -144,6 +144,9 @@ void net_notify(struct net *here, struct peer *peer);
 /* Closes the connection when everything is read that has arrived. */
 void net_abandon(struct net *here, struct peer *peer);
 
+/* Gives the core EVENT_PEER_ANSWERS if the peer's machine answers. Any loop may call it. */
+void net_probe(struct peer *peer);
+
 /* net_config.progress has moved: sends the replies that have waited for it. here: as for
  * net_notify(). */
 void net_release(struct net *here, const struct record_progress *progress, struct list *held);

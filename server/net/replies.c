@@ -53,6 +53,11 @@ void net_abandon(struct net *here, struct peer *peer)
     net_notify(here, peer);
 }
 
+void net_probe(struct peer *peer)
+{
+    connection_of(peer)->is_doubted = true;
+}
+
 void net_collect(struct net *net)
 {
     if (list_empty(&net->mailed)) /* the common case, which the compiler can inline */

@@ -60,7 +60,8 @@ enum {
 };
 
 enum {
-    PUSH_FINAL = 1
+    PUSH_FINAL = 1,
+    PUSH_LACKS_WEIGHT = 2 /* needs no new format, because a server may ignore it */
 };
 
 struct entry_push { /* followed by the terms and a small body; also a blob */
@@ -245,6 +246,7 @@ static void put_push(struct entry_room *room, const struct record *record)
     push->ignored = key->ignored;
     push->checksum_kind = key->digest.has_checksum ? CHECKSUM_OF_CLIENT : CHECKSUM_BODY_HASH;
     push->flags = key->digest.final ? PUSH_FINAL : 0u;
+    push->flags |= record->push.lacks_weight ? PUSH_LACKS_WEIGHT : 0u;
     push->weight = key->digest.weight;
     push->n_terms = n_terms;
     push->offset = stored != NULL ? stored->offset : IN_ENTRY;
@@ -580,6 +582,7 @@ static const char *read_push(struct entry_rest *rest, struct arena *scratch, str
                    .has_checksum = push->checksum_kind == CHECKSUM_OF_CLIENT,
                    .final = (push->flags & PUSH_FINAL) != 0,
                    .weight = (uint32_t)push->weight}};
+    record->push.lacks_weight = (push->flags & PUSH_LACKS_WEIGHT) != 0;
     record->push.n_terms = (uint32_t)push->n_terms;
     if (push->n_terms == 0)
         return NULL;

@@ -212,6 +212,10 @@ static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *m
         .sequence = from->sequence,
         .final = from->final,
         .weight = from->weight,
+        .lacks_weight = from->lacks_weight,
+        .after = from->after,
+        .n_after = from->n_after,
+        .promises_goodbye = from->promises_goodbye,
         .has_checksum = from->has_body_checksum,
         .checksum = from->body_checksum,
         .contributions = tensors.contributions,
@@ -250,6 +254,11 @@ static void decode_pull(const Gradfold__V1__Request *message, bool can_share, st
         .has_blob = from->blob != NULL,
         .blob = decode_blob(from->blob),
     };
+    if (from->own_push)
+        to->pull.own = (struct own_push){.exists = true,
+                                         .round = from->own_push->round,
+                                         .worker = from->own_push->worker,
+                                         .has_conflict = from->own_push->has_conflict};
     to->event.ask = &to->pull;
 }
 

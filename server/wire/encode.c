@@ -570,6 +570,8 @@ void encode_done(struct encoded *to, uint64_t request_id, Gradfold__V1__Request_
         RESULT(to, hello, HELLO, gradfold__v1__hello_result__init);
     else if (request == GRADFOLD__V1__REQUEST__OP_KEEP_ALIVE)
         RESULT(to, keep_alive, KEEP_ALIVE, gradfold__v1__keep_alive_result__init);
+    else if (request == GRADFOLD__V1__REQUEST__OP_GOODBYE)
+        RESULT(to, goodbye, GOODBYE, gradfold__v1__goodbye_result__init);
     else if (request == GRADFOLD__V1__REQUEST__OP_ADD_BUFFER)
         RESULT(to, add_buffer, ADD_BUFFER, gradfold__v1__add_buffer_result__init);
     else if (request == GRADFOLD__V1__REQUEST__OP_DROP_BUFFER)

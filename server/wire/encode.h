@@ -28,6 +28,7 @@ struct encoded {
         Gradfold__V1__DropBufferResult drop_buffer;
         Gradfold__V1__EndViewResult end_view;
         Gradfold__V1__KeepAliveResult keep_alive;
+        Gradfold__V1__GoodbyeResult goodbye;
         Gradfold__V1__Heartbeat heartbeat;
     };
 };

@@ -162,6 +162,10 @@ static bool is_to_be_offered_again(struct sim *sim, const struct request *r)
 static bool push_is_right(struct sim *sim, struct request *r, const struct reply *reply)
 {
     enum code code = reply->error.code;
+    if (r->is_disputed) /* no probe is answered */
+        return code == (sim->stopping          ? CODE_UNAVAILABLE
+                        : r->admitted->deleted ? CODE_NOT_FOUND
+                                               : CODE_CONFLICT);
     if (code == CODE_OK && reply->verdict == 0)
         return is_to_be_offered_again(sim, r);
     if ((r != sim->current_request || !sim->verdict_due) && code == CODE_OK)
@@ -257,6 +261,11 @@ void expect_reply(struct sim *sim, struct request *r, const struct reply *reply)
 void expect_after(struct sim *sim)
 {
     struct request *r = sim->current_request;
+    if (sim->verdict_due && r->wire->peer->intake.state == INTAKE_DISPUTED) {
+        r->is_disputed = sim->verdict.code == CODE_CONFLICT ||
+                         (sim->verdict.repeated && sim->verdict.same->message->was_changed);
+        sim->verdict_due = !r->is_disputed;
+    }
     if (sim->verdict_due)
         sim_fail(sim, "%s %" PRIu64 " of %s gets no answer; %s is due", request_name(r->kind),
                  r->id, r->job->name, code_name((int)sim->verdict.code));

@@ -123,6 +123,16 @@ static bool some_out_of_range(const struct request *r, struct model_round *round
     return false;
 }
 
+static bool is_mean_of_nothing(const struct request *r, struct model_round *round)
+{
+    if (r->job->spec.rules.reduction != REDUCTION_MEAN || round->state != MODEL_CLOSED)
+        return false;
+    for (size_t node = 0; node < r->job->spec.n_nodes; node++)
+        if (model_sum(r->admitted, round, node)->contributions > 0)
+            return false;
+    return true;
+}
+
 /* -- The answer -- */
 
 bool expect_pulled(struct sim *sim, struct request *r, const struct reply *reply)
@@ -142,10 +152,11 @@ bool expect_pulled(struct sim *sim, struct request *r, const struct reply *reply
         sim->early_pulls += !closed;
         r->pull = reply->pull;
         r->state = reply->pull->state;
-        return ready && !r->admitted->deleted && reply->pull->number == r->round &&
+        return ready && !is_mean_of_nothing(r, round) && !r->admitted->deleted &&
+               reply->pull->number == r->round &&
                r->state == (closed ? ROUND_CLOSED : ROUND_OPEN) && expect_sums(sim, r, reply->pull);
     case CODE_OUT_OF_RANGE:
-        return ready && some_out_of_range(r, round);
+        return ready && (some_out_of_range(r, round) || is_mean_of_nothing(r, round));
     case CODE_DEADLINE_EXCEEDED:
         return !closed && sim->now_ms >= r->deadline_ms && !all_complete(r, round, true);
     case CODE_NOT_FOUND:

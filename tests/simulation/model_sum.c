@@ -127,6 +127,22 @@ static void add_up(const struct model_job *job, size_t node, struct model_sum *s
         oracle_encode((enum dtype)job->plan->nodes[node].dtype, sum->bytes, elements);
 }
 
+/* Of a block dtype, only the scales can be infinite or NaN. */
+static bool is_finite(enum dtype dtype, const unsigned char *bytes, uint64_t elements)
+{
+    if (dtype == DTYPE_I32 || dtype == DTYPE_I64)
+        return true;
+    if (dtype_has_scales(dtype)) {
+        elements = dtype_scales_bytes(dtype, elements) / sizeof(float);
+        dtype = DTYPE_F32;
+    }
+    const uint64_t infinity = format_infinity(format_of(dtype));
+    for (uint64_t e = 0; e < elements; e++)
+        if ((bits_load(dtype, bytes, e) & infinity) == infinity)
+            return false;
+    return true;
+}
+
 const struct model_sum *model_sum(struct model_job *job, struct model_round *round, size_t node)
 {
     struct addend addends[PLAN_WORKERS * 64];
@@ -153,6 +169,8 @@ const struct model_sum *model_sum(struct model_job *job, struct model_round *rou
         add_up(job, node, sum, addends, before);
     else if (before != NULL)
         memcpy(sum->residuals, before, job->plan->elements[node] * sizeof *before);
+    if (job->plan->spec.rules.non_finite == NON_FINITE_REJECT)
+        sum->in_range &= is_finite((enum dtype)n->dtype, sum->bytes, job->plan->elements[node]);
     return sum;
 }
 

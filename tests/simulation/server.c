@@ -82,7 +82,9 @@ static void carry_out(struct sim *sim, struct action *action)
         reply(sim, action->reply);
         break;
     case ACTION_GRANT:
-        break; /* wire_pump() sees the new state */
+        break;         /* wire_pump() sees the new state */
+    case ACTION_PROBE: /* a worker has one process at a time, so the other client is dead */
+        break;
     case ACTION_ABANDON:
         for (struct wire *w = sim->wires; w != NULL; w = w->next)
             if (w->peer == action->peer)

@@ -55,6 +55,7 @@ struct request {
     bool offered;
     uint64_t deadline_ms;
     struct pull *pull; /* lent by the core until EVENT_SENT */
+    bool is_disputed;  /* a conflict that the server answers later */
     bool replied;
     /* -- The answer -- */
     enum code code;

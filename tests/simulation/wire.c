@@ -201,6 +201,8 @@ static void copy(struct sim *sim, struct wire *w)
 /* Does one thing. Returns false if the wire must wait for an event. */
 static bool advance(struct sim *sim, struct wire *w)
 {
+    if (w->peer->intake.state == INTAKE_DISPUTED)
+        return false;
     if (w->intake != NULL && w->peer->intake.state == INTAKE_NONE)
         w->intake = NULL; /* refused before it was granted */
     if (w->intake != NULL && w->peer->intake.state == INTAKE_WAITING)

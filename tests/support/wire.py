@@ -55,6 +55,7 @@ CODES = (
 
 OPS = {
     "hello": "Hello",
+    "goodbye": "Goodbye",
     "create_job": "CreateJob",
     "describe_job": "DescribeJob",
     "list_jobs": "ListJobs",
@@ -171,6 +172,7 @@ class Connection:
     def __init__(self, address, deadline=DEADLINE):
         self.unix = isinstance(address, str)
         self.passed = []
+        self.skips_heartbeats = False
         family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
         self.sock = socket.socket(socket.AF_UNIX if self.unix else family, socket.SOCK_STREAM)
         self.sock.settimeout(deadline)
@@ -244,6 +246,8 @@ class Connection:
             raise DecodeError(f"a prefix {magic!r} {header_size} {body_size}")
         fds = self.passed[before:]
         header = bytes(self.read(header_size))
+        if self.skips_heartbeats and decode("Response", header).has("heartbeat"):
+            return self.receive()
         reply = Reply(header, self.read(body_size))
         if len(self.passed) > before + len(fds) or len(fds) > 1:
             raise DecodeError("a descriptor that is not with the first byte, or one too many")

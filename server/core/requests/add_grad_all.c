@@ -39,6 +39,7 @@
 #include "core/requests/pull.h"
 #include "core/requests/push_check.h"
 #include "core/requests/reply.h"
+#include "core/requests/reused_names.h"
 #include "core/rounds/admission.h"
 #include "core/rounds/body.h"
 #include "core/rounds/idempotency_keys.h"
@@ -118,7 +119,8 @@ static void add_grad_all(struct core *core, struct update *update, struct peer *
                                             .terms = push->terms,
                                             .n_terms = staged ? push->n_terms : 0,
                                             .body = staged ? push->body : NULL,
-                                            .stored = peer->intake.stored}});
+                                            .stored = peer->intake.stored,
+                                            .lacks_weight = push->lacks_weight}});
     core->stats.pushes_accepted++;
     core->stats.accepted_bytes += push->body_bytes;
     core->stats.contributions_accepted += push->n_terms;
@@ -128,6 +130,7 @@ static void add_grad_all(struct core *core, struct update *update, struct peer *
     reply->round = push->round_number;
     reply->ignored = push->ignored;
     reply_send(core, update, &peer->intake.action, reply);
+    reuse_note_accepted(core, update, peer, push);
     round_take_push(core, round, push, now_ms);
 }
 
@@ -153,7 +156,7 @@ static void commit_push(struct core *core, const struct event *event, struct upd
         add_grad_all(core, update, event->peer, round, push, event->now_ms);
         return;
     }
-    reply_not_counted(core, update, reply, push->worker, push->round_number, repeated);
+    reuse_answer_uncounted(core, update, reply, push, repeated);
     push_end(core, push);
 }
 
@@ -170,7 +173,7 @@ static void answer_repeated(struct core *core, struct update *update, struct pee
     if (!same)
         push_refuse_key(push, &reply->error);
     intake_take(core, peer);
-    reply_not_counted(core, update, reply, push->worker, push->round_number, same ? &key : NULL);
+    reuse_answer_uncounted(core, update, reply, push, same ? &key : NULL);
     push_end(core, push);
 }
 

@@ -7,6 +7,7 @@
 #include "core/requests/intake.h"
 #include "core/requests/interrupted.h"
 #include "core/requests/pull.h"
+#include "core/requests/reused_names.h"
 #include "core/requests/workers.h"
 #include "core/rounds/batch.h"
 #include "core/rounds/jobs.h"
@@ -14,6 +15,7 @@
 #include "core/rounds/recording.h"
 #include "core/rounds/results.h"
 #include "core/rounds/round.h"
+#include "core/rounds/seats.h"
 #include "core/state.h"
 
 void part_refuse_waiting(struct core *core, struct update *update, struct part *part,
@@ -45,6 +47,7 @@ void remove_part(struct core *core, struct part *part)
         elastic_job_end(core, part->elastic);
     parts_remove(core, part);
     part->deleted = true;
+    seats_forget_part(part);
     drop_records(core, part);
     list_each (link, &part->rounds) {
         struct round *round = list_entry(link, struct round, link);
@@ -152,6 +155,7 @@ void remove_unstarted_jobs(struct core *core)
 
 void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms)
 {
+    dispute_forget(peer);
     interrupted_keep(core, peer, now_ms);
     while (peer->jobs[0] != NULL)
         job_leave(core, peer, peer->jobs[0]);
@@ -159,6 +163,7 @@ void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms)
     members_forget(peer);
     blob_pin_end(core, &peer->blob_pin);
     pull_forget_peer(core, peer);
+    seats_forget_peer(peer);
 }
 
 void remove_all_requests(struct core *core, struct update *update)

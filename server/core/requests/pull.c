@@ -16,6 +16,7 @@
 #include "core/rounds/partial_sums.h"
 #include "core/rounds/results.h"
 #include "core/rounds/round.h"
+#include "core/rounds/seats.h"
 #include "core/state.h"
 
 static uint32_t node_at(const struct pull *pull, size_t i)
@@ -139,10 +140,22 @@ static bool has_final_sum(const struct round *round, uint32_t id)
     return round->slots[id].complete || !round->part->tape.nodes[id].requires_grad;
 }
 
+/* The seat in which the pull's client repeats the round of a run that is over. NULL: none. */
+static const struct seat *repeating_seat(const struct pull *pull, const struct round *round)
+{
+    if (round->number > 0 || !seats_run_is_over(round->part))
+        return NULL;
+    return seats_find_repeating(round->part, pull->reply.peer);
+}
+
 static bool pull_ready(struct pull *pull, const struct round *round)
 {
+    if (repeating_seat(pull, round) != NULL)
+        return false;
     if (round->state == ROUND_CLOSED)
         return true;
+    if (round->state == ROUND_OPEN && round->part->n_absent > 0)
+        return false;
     while (pull->ready < pull->n_nodes && has_final_sum(round, node_at(pull, pull->ready)))
         pull->ready++;
     return pull->ready == pull->n_nodes;
@@ -159,19 +172,56 @@ static void take_sums(struct core *core, struct pull *pull, const struct round *
         pull->view = results_begin_view(core, pull->results);
     pull->number = round->number;
     pull->state = round->state == ROUND_CLOSED ? ROUND_CLOSED : ROUND_OPEN;
+    if (round_find(round->part, 0) != NULL) /* only that round can be repeated by a new run */
+        seats_note_sums(round->part, pull->reply.peer, round->number);
 }
 
-/* Refuses the pull if an integer sum does not fit the type of its node. Returns the cost. */
+/* Zeros in place of such a mean would erase the model of workers that average their weights. */
+static bool is_mean_of_nothing(const struct pull *pull)
+{
+    const struct part *part = pull->part;
+    bool has_sums = false;
+    if (part->kind != PART_PLAIN || part->rules.reduction != REDUCTION_MEAN ||
+        pull->state != ROUND_CLOSED)
+        return false;
+    for (size_t i = 0; i < part->tape.size; i++) {
+        if (pull->results != NULL && pull->results->nodes[i].contributions > 0)
+            return false;
+        has_sums |= part->tape.nodes[i].requires_grad;
+    }
+    return has_sums;
+}
+
+static void explain_overflow(struct pull *pull, uint32_t id)
+{
+    const struct node *node = &pull->part->tape.nodes[id];
+    const bool is_integer = node->dtype == DTYPE_I32 || node->dtype == DTYPE_I64;
+    error_set(&pull->reply.error, CODE_OUT_OF_RANGE,
+              "cannot pull round %" PRIu64 ": node %" PRIu32
+              ": the sum is out of the range of %s%s",
+              pull->number, id, dtype_name((int)node->dtype),
+              is_integer ? ""
+                         : ". Use a wider dtype, or create the job with "
+                           "non_finite=\"propagate\" to get an infinity");
+}
+
+/* Refuses the pull if a sum does not fit the type of its node, or there is no mean. Returns the
+ * cost. */
 static uint64_t answer_pull(struct core *core, struct update *update, struct pull *pull)
 {
+    if (is_mean_of_nothing(pull)) {
+        error_set(&pull->reply.error, CODE_OUT_OF_RANGE,
+                  "cannot pull round %" PRIu64 ": it has no mean, because no worker has pushed a "
+                  "tensor to it. Keep the values that you have, and go on with the next round",
+                  pull->number);
+        refuse_pull(core, update, pull);
+        return pull->numbers + NUMBERS_PER_PULL;
+    }
     for (size_t i = 0; i < pull->n_nodes && pull->results != NULL; i++) {
         const uint32_t id = node_at(pull, i);
         if (!pull->results->nodes[id].out_of_range)
             continue;
-        error_set(&pull->reply.error, CODE_OUT_OF_RANGE,
-                  "cannot pull round %" PRIu64 ": node %" PRIu32
-                  ": the sum is out of the range of %s",
-                  pull->number, id, dtype_name((int)pull->part->tape.nodes[id].dtype));
+        explain_overflow(pull, id);
         refuse_pull(core, update, pull);
         return i + NUMBERS_PER_PULL;
     }
@@ -195,6 +245,15 @@ void pull_answer_ready(struct core *core, struct update *update, struct round *r
         else
             list_append(&core->ready_pulls, link);
     }
+}
+
+void pull_resume_round(struct core *core, struct update *update, struct part *part)
+{
+    struct round *open = round_open(part);
+    if (part->n_absent > 0)
+        return;
+    pull_answer_ready(core, update, open);
+    round_close_if_final(core, open);
 }
 
 void pull_answer_more(struct core *core, struct update *update)
@@ -229,6 +288,32 @@ static void explain_timeout(const struct round *round, struct error *error)
               round->number, round->n_final, world_size, missing);
 }
 
+/* Returns false if the pull does not wait because of another run with its job's name. */
+static bool explain_reuse(struct pull *pull, const struct round *round)
+{
+    const struct part *part = round->part;
+    struct error why;
+    if (repeating_seat(pull, round) != NULL) {
+        error_set(&why, CODE_OK,
+                  "a finished run has the sum of this round, and not all workers have repeated "
+                  "its pushes");
+    } else if (round->state == ROUND_OPEN && part->n_absent > 0) {
+        uint32_t worker = 0;
+        while (!seat_of(part, worker)->is_absent)
+            worker++;
+        error_set(&why, CODE_OK,
+                  "the round has a push of worker %" PRIu32 ", which has vanished and has not "
+                  "repeated it. Restart that worker, or count the push with `gradfoldctl close`",
+                  worker);
+    } else {
+        return false;
+    }
+    error_set(&pull->reply.error, CODE_DEADLINE_EXCEEDED,
+              "cannot pull round %" PRIu64 ": " NAME_IN_USE, round->number, part->job->name,
+              why.message, part->job->name);
+    return true;
+}
+
 void pull_expire(struct core *core, struct update *update, uint64_t now_ms)
 {
     for (;;) {
@@ -236,18 +321,36 @@ void pull_expire(struct core *core, struct update *update, uint64_t now_ms)
         if (first == NULL || first->key > now_ms)
             return;
         struct pull *pull = list_entry(first, struct pull, deadline);
-        explain_timeout(pull->round, &pull->reply.error);
+        if (!explain_reuse(pull, pull->round))
+            explain_timeout(pull->round, &pull->reply.error);
         refuse_pull(core, update, pull);
     }
 }
 
-/* Without a number: the newest closed round, or else the first that will be closed. */
-static struct round *asked_round(const struct part *part, const struct pull_offer *ask,
+/* A client whose worker another client has taken over, as after it has pushed the first weights,
+ * only reads the job from then on. */
+static bool wants_own_round(const struct part *part, const struct event *event,
+                            const struct round *newest_closed)
+{
+    const struct own_push *own = &event->ask->own;
+    if (!own->exists || part->kind != PART_PLAIN || part_has_quorum(part))
+        return false;
+    const struct seat *seat = seat_of(part, own->worker);
+    const bool is_worker = seat != NULL && seat->client_id == event->peer->client_id;
+    return is_worker || newest_closed == NULL || own->round >= newest_closed->number;
+}
+
+/* Without a number: the round of the client's own push, or the newest closed round, or else the
+ * first that will be closed. */
+static struct round *asked_round(const struct part *part, const struct event *event,
                                  struct error *error)
 {
+    const struct pull_offer *ask = event->ask;
     if (ask->has_round)
         return round_need(part, ask->round, "pull", error);
     struct round *closed = round_newest_closed(part);
+    if (wants_own_round(part, event, closed))
+        return round_need(part, ask->own.round, "pull", error);
     return closed != NULL ? closed : list_entry(part->rounds.next, struct round, link);
 }
 
@@ -322,6 +425,13 @@ static enum code check_peer_limits(const struct event *event, const struct pull 
 static enum code check_wait(const struct event *event, struct pull *pull, const struct round *round,
                             struct error *error)
 {
+    const struct seat *repeating = repeating_seat(pull, round);
+    const char *name = pull->part->job->name;
+    if (repeating != NULL && repeating->differs)
+        return error_set(error, CODE_ALREADY_EXISTS, "cannot pull round 0: " NAME_IN_USE, name,
+                         RUN_HAS_OTHER_PUSHES, name);
+    if (event->ask->wait_ms == 0 && explain_reuse(pull, round))
+        return error->code;
     if (event->ask->wait_ms == 0)
         return error_set(error, CODE_DEADLINE_EXCEEDED,
                          "cannot pull round %" PRIu64 ": it is not closed, and wait_ms is 0",
@@ -437,8 +547,13 @@ void pull_forget_peer(struct core *core, struct peer *peer)
         list_remove(link);
         pull->reply.peer = NULL;
     }
-    list_each (link, &peer->pulls)
-        pull_end(core, list_entry(link, struct pull, peer_link), false);
+    list_each (link, &peer->pulls) {
+        struct pull *pull = list_entry(link, struct pull, peer_link);
+        const struct round *round = pull->round;
+        if (round != NULL && round->state == ROUND_OPEN && !part_has_quorum(pull->part))
+            seats_note_absence(pull->part, peer, round->number);
+        pull_end(core, pull, false);
+    }
 }
 
 /* Returns the blob that the pull asks for. NULL: see reply->error. */
@@ -488,6 +603,21 @@ static void pull_blob(struct core *core, const struct event *event, struct updat
     }
 }
 
+/* A pull can show that an absent worker has returned, or that the next round has to begin. */
+static void note_puller(struct core *core, const struct event *event, struct update *update,
+                        struct part *part)
+{
+    const bool had_absent = part->n_absent > 0;
+    if (event->peer->reads_only)
+        return;
+    seats_note_pull(part, event->peer, &event->ask->own);
+    event->peer->owes_goodbye |= event->ask->own.exists;
+    if (had_absent)
+        pull_resume_round(core, update, part);
+    if (event->ask->has_round)
+        round_make_way_for(core, part, event->ask->round);
+}
+
 void pull_ask(struct core *core, const struct event *event, struct update *update)
 {
     if (event->ask->has_blob) {
@@ -500,7 +630,8 @@ void pull_ask(struct core *core, const struct event *event, struct update *updat
         reply_send(core, update, &update->action, reply);
         return;
     }
-    struct round *round = asked_round(part, event->ask, &reply->error);
+    note_puller(core, event, update, part);
+    struct round *round = asked_round(part, event, &reply->error);
     if (round == NULL) {
         reply_send(core, update, &update->action, reply);
         return;

@@ -54,12 +54,21 @@ uint64_t pull_origin(const struct pull *pull);
 
 /* -- For the core's own files -- */
 
+/* The arguments are the job's name, the reason, and the name again. */
+#define NAME_IN_USE                                                                              \
+    "the job name '%.60s' is in use: %.200s. For a new run, choose a different name, or delete " \
+    "the job with `gradfoldctl delete %.60s`"
+#define RUN_HAS_OTHER_PUSHES "a finished run has made different pushes in round 0"
+
 void pull_ask(struct core *core, const struct event *event, struct update *update);
 
 /* Answers the waiting pulls of the round whose nodes all have final sums. Beyond STEP_NUMBERS, they
  * keep their sums and wait for pull_answer_more(). */
 void pull_answer_ready(struct core *core, struct update *update, struct round *round);
 void pull_answer_more(struct core *core, struct update *update);
+
+/* Call it when an absent worker may have returned. If it was the last, the open round goes on. */
+void pull_resume_round(struct core *core, struct update *update, struct part *part);
 
 void pull_refuse_all(struct core *core, struct update *update, struct round *round, enum code code,
                      const char *why);

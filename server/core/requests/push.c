@@ -38,6 +38,7 @@
 #include "core/requests/interrupted.h"
 #include "core/requests/push_check.h"
 #include "core/requests/reply.h"
+#include "core/requests/reused_names.h"
 #include "core/requests/staging.h"
 #include "core/rounds/admission.h"
 #include "core/rounds/jobs.h"
@@ -114,6 +115,9 @@ static enum code make_probe(struct core *core, const struct event *event, struct
                          LIMIT_NODES);
     job_use(core, event->peer, part->job);
     traces_heard(part, event->peer, offer->worker, event->now_ms);
+    event->peer->owes_goodbye |= offer->promises_goodbye;
+    if (offer->has_round)
+        round_make_way_for(core, part, offer->round);
     *probe =
         (struct push){.part = part,
                       .round_number = offer->has_round ? offer->round : round_open(part)->number,
@@ -121,6 +125,8 @@ static enum code make_probe(struct core *core, const struct event *event, struct
                       .worker = offer->worker,
                       .sequence = offer->sequence,
                       .final = offer->final,
+                      .lacks_weight = offer->lacks_weight,
+                      .promises_goodbye = offer->promises_goodbye,
                       .digest = make_digest(offer),
                       .partial = offer->partial};
     probe->is_hashed = offer->has_checksum || probe->digest.body_bytes == 0;
@@ -301,6 +307,47 @@ static enum code offer_plain_push(struct core *core, struct offer_check *check)
     return CODE_OK;
 }
 
+/* -- A final push -- */
+
+/* A connection's pushes are decided in their order, so each earlier one has counted or has failed. */
+static enum code check_earlier_pushes(struct offer_check *check)
+{
+    const struct push_offer *offer = check->event->offer;
+    for (size_t i = 0; i < offer->n_after; i++) {
+        const struct idempotency_key *key =
+            idempotency_keys_find(&check->round->keys, offer->worker, offer->after[i]);
+        if (key != NULL && key->refused_for != peer_mark(check->event->peer))
+            continue;
+        return error_set(&check->reply->error, CODE_INVALID_ARGUMENT,
+                         "round %" PRIu64 ": its earlier push with the sequence %" PRIu64
+                         " has not counted, so the worker is not final",
+                         check->round->number, offer->after[i]);
+    }
+    return CODE_OK;
+}
+
+/* True for a late push that only says "final" in a round which round_make_way_for() may have closed. */
+static bool is_needless_final(const struct offer_check *check)
+{
+    const struct push_offer *offer = check->event->offer;
+    const bool is_empty = offer->n_contributions == 0 && offer->body_bytes == 0;
+    if (!offer->final || !is_empty || !check->probe->part->expects_all)
+        return false;
+    return check->round == NULL || !round_worker_final(check->round, offer->worker);
+}
+
+/* Such a push changes nothing, so it needs neither a key nor a record. */
+static enum code answer_needless_final(struct core *core, struct offer_check *check)
+{
+    error_clear(&check->reply->error);
+    if (check->round != NULL && check_earlier_pushes(check) != CODE_OK)
+        return check->reply->error.code;
+    check->reply->verdict = VERDICT_ACCEPTED;
+    check->reply->round = check->probe->round_number;
+    reply_send(core, check->update, &check->update->action, check->reply);
+    return CODE_OK;
+}
+
 /* -- Which case is it? -- */
 
 static enum code take_offer(struct core *core, struct offer_check *check)
@@ -320,10 +367,15 @@ static enum code take_offer(struct core *core, struct offer_check *check)
         return offer_blob(core, check);
 
     const struct idempotency_key *used = NULL;
-    if (push_check_round(probe->part, probe, &check->round, &used, error) != CODE_OK)
-        return error->code;
+    const enum code code = push_check_round(probe->part, probe, &check->round, &used, error);
+    if (code == CODE_STALE_ROUND && is_needless_final(check))
+        return answer_needless_final(core, check);
+    if (code != CODE_OK)
+        return code;
     if (used != NULL)
         return offer_repeat(core, check, used);
+    if (check_earlier_pushes(check) != CODE_OK)
+        return error->code;
     if (offer->skip > 0)
         return offer_resumed_body(core, check);
     if (offer->sources != NULL)
@@ -338,7 +390,10 @@ void push_offer(struct core *core, const struct event *event, struct update *upd
     struct push probe;
     struct offer_check check = {
         .event = event, .update = update, .probe = &probe, .reply = reply_to(update, event)};
-    if (take_offer(core, &check) != CODE_OK)
+    const enum code code = take_offer(core, &check);
+    if (code == CODE_CONFLICT) /* only a push with a probe has a key */
+        reuse_answer_uncounted(core, update, check.reply, &probe, NULL);
+    else if (code != CODE_OK)
         reply_not_counted(core, update, check.reply, event->offer->worker, 0, NULL);
 }
 
@@ -542,8 +597,7 @@ static enum code offer_resumed_body(struct core *core, struct offer_check *check
 static enum code answer_duplicate(struct core *core, struct offer_check *check,
                                   const struct idempotency_key *used)
 {
-    reply_not_counted(core, check->update, check->reply, check->probe->worker,
-                      check->probe->round_number, used);
+    reuse_answer_uncounted(core, check->update, check->reply, check->probe, used);
     return CODE_OK;
 }
 

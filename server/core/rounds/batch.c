@@ -89,15 +89,28 @@ static void measure(const struct batch *batch, struct fold_item *item, uint64_t 
                                      item->elements, block, blocks));
 }
 
+/* A job that rejects infinities must not get one from finite tensors. Even their mean can overflow,
+ * because a scale times a code can. An in-place fold has its own check, and is then repeated. */
+static bool must_find_overflow(const struct batch *batch, const struct fold_item *item)
+{
+    const struct part *part = batch->round->part;
+    return part->kind == PART_PLAIN && part->rules.non_finite == NON_FINITE_REJECT &&
+           item->out != NULL && batch->purpose != BATCH_IN_PLACE;
+}
+
 static void fold_item_blocks(struct batch *batch, struct fold_item *item, uint64_t block,
                              uint64_t blocks)
 {
     bool in_place = batch->purpose == BATCH_IN_PLACE;
+    const bool finds_overflow = must_find_overflow(batch, item);
     while (blocks > 0 && !(in_place && atomic_load(&batch->failed))) {
         uint64_t n = blocks < CACHED_BLOCKS ? blocks : CACHED_BLOCKS;
         if (fold_blocks_of(item, block, n))
             measure(batch, item, block, n);
         else
+            atomic_store(&item->failed, true);
+        if (finds_overflow &&
+            !fold_result_finite(item->rule.dtype, item->out, item->elements, block, n))
             atomic_store(&item->failed, true);
         if (in_place) {
             hash_in_place(batch, item, block, n);

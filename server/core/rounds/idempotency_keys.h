@@ -27,6 +27,9 @@ struct idempotency_key {
     uint32_t ignored; /* contributions to frozen nodes, for the reply to a retry */
     struct request_digest digest;
     int32_t older; /* 1 + the index of the next older key in the same bucket, or 0 */
+    uint16_t
+        refused_for;  /* peer_mark() of a client whose push has conflicted with the key; 0: none */
+    uint16_t attempt; /* seat.attempt of the client that has last repeated the push */
 };
 
 enum {

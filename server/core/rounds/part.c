@@ -6,6 +6,7 @@
 
 #include "base/shape.h"
 #include "core/rounds/part_check.h"
+#include "core/rounds/seats.h"
 #include "core/state.h"
 
 /* The rules with defaults and limits. */
@@ -103,6 +104,18 @@ static enum part_kind kind_of_spec(const struct part_spec *spec)
     return spec->name[0] == '\0' ? PART_GRADIENTS : PART_GRADIENT_SHARD;
 }
 
+static bool expects_all(const struct part *part)
+{
+    bool has_sums = false;
+    for (size_t i = 0; i < part->tape.size; i++) {
+        const struct node *node = &part->tape.nodes[i];
+        if (node->requires_grad && node->expected == 0)
+            return false;
+        has_sums |= node->requires_grad;
+    }
+    return has_sums && part->kind == PART_PLAIN && !part_has_quorum(part);
+}
+
 enum code part_create(const struct part_spec *spec, struct part **part, struct error *error)
 {
     enum code code = part_check(spec, error);
@@ -129,13 +142,17 @@ enum code part_create(const struct part_spec *spec, struct part **part, struct e
     p->name = strdup(spec->name);
     p->retired_pushes = calloc(p->rules.world_size, sizeof *p->retired_pushes);
     p->pushers = calloc(part_traced_workers(p), sizeof *p->pushers);
-    if (p->name == NULL || p->retired_pushes == NULL || p->pushers == NULL ||
+    const size_t n_seats = p->kind == PART_PLAIN && !p->internal ? p->rules.world_size : 0;
+    p->seats = n_seats > 0 ? calloc(n_seats, sizeof *p->seats) : NULL;
+    const bool lacks_seats = n_seats > 0 && p->seats == NULL;
+    if (p->name == NULL || p->retired_pushes == NULL || p->pushers == NULL || lacks_seats ||
         !build_tape(p, spec) || !build_chunks(p, spec)) {
         part_unref(p);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
     p->list_bytes += p->rules.world_size * sizeof *p->retired_pushes +
-                     part_traced_workers(p) * sizeof *p->pushers;
+                     part_traced_workers(p) * sizeof *p->pushers + n_seats * sizeof *p->seats;
+    p->expects_all = expects_all(p);
     *part = p;
     return CODE_OK;
 }
@@ -244,6 +261,7 @@ void part_unref(struct part *part)
     list_remove(&part->queued);
     free((void *)(uintptr_t)part->tape.nodes);
     free(part->retired_pushes);
+    free(part->seats);
     list_each (link, &part->values)
         free(list_entry(link, struct key_value, link));
     if (part->elastic != NULL)

@@ -25,6 +25,8 @@ struct push {
     uint32_t worker;
     uint32_t ignored; /* contributions to frozen nodes */
     bool final;
+    bool lacks_weight;     /* as in struct push_offer */
+    bool promises_goodbye; /* as in struct push_offer */
     /* The idempotency key was used before: tensors are only compared with `digest`. */
     bool repeats;
     bool is_hashed; /* digest.checksum is complete */

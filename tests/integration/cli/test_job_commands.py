@@ -79,6 +79,8 @@ class Jobs(Case):
 
     def test_close(self):
         job = self.create([node("a", "f32", [1])], world_size=2)
+        self.assertIn("no worker has pushed to it", self.error("close", job))
+        self.push(job)
         self.assertRegex(self.output("close", job), rf"^round 0 of job {job} is (closing|closed)$")
         self.assertEqual(self.json("describe", job)["rounds"][-1]["round"], 1)
         self.output("close", "--round=0", job)
@@ -121,7 +123,8 @@ class Jobs(Case):
                 self.assertIn(advice, done.stderr)
 
     def test_quiet_says_nothing(self):
-        job = self.create([node("a", "f32", [1])])
+        job = self.create([node("a", "f32", [1])], world_size=2)
+        self.push(job)
         for arguments in (("close", job), ("delete", job)):
             self.assertEqual(self.output(*arguments, "-q"), "")
 

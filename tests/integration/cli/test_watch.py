@@ -165,7 +165,8 @@ class Status(Case):
 
     def test_rounds_of_a_job(self):
         job = self.create([node("a", "f32", [1])], world_size=2, retain_rounds=3)
-        for _ in range(2):
+        for round in range(2):
+            self.push(job, round=round, final=False)
             self.run_tool("close", "-q", job)
         wait_until(lambda: "closing" not in self.output("status", job), "both rounds are closed")
         text = self.output("status", job)

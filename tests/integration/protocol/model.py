@@ -73,6 +73,8 @@ class Job:
             return INVALID_ARGUMENT, 0, 0, 0
         if message.any_round and (message.has("round") or not message.final):
             return INVALID_ARGUMENT, 0, 0, 0
+        if message.has("round"):
+            self._make_way_for(message.round)
         key = message.worker, message.sequence
         number = message.round if message.has("round") else self.open
         last = self.retired_finals.get(message.worker) if message.any_round else None
@@ -93,6 +95,10 @@ class Job:
         if known:
             before, ignored = known
             return (OK, wire.DUPLICATE, number, ignored) if before == same else (CONFLICT, 0, 0, 0)
+        is_only_final = message.final and not message.contributions and not body
+        if number < self.open and is_only_final and self._expects_all():
+            if current is None or message.worker not in current.finals:
+                return OK, wire.ACCEPTED, number, 0
         if number != self.open:
             return (STALE_ROUND if number < self.open else FUTURE_ROUND), 0, 0, 0
         if message.worker in current.finals:
@@ -118,6 +124,17 @@ class Job:
             if len(current.finals) >= self.quorum:
                 self.close()
         return OK, wire.ACCEPTED, number, ignored
+
+    def _expects_all(self):
+        expected = [node.expected for node in self.spec.nodes if node.requires_grad]
+        return expected and all(expected) and self.quorum == self.spec.world_size
+
+    def _make_way_for(self, number):
+        """A round whose sums are all complete closes when a worker begins the next one."""
+        nodes, current = range(len(self.spec.nodes)), self.rounds[self.open]
+        if number == self.open + 1 and self._expects_all():
+            if all(self._complete(n, current) for n in nodes):
+                self.close()
 
     def _counted_bytes(self, message, body):
         """Returns the tensors of nodes that require a gradient."""
@@ -163,6 +180,7 @@ class Job:
         """Returns (code, round, [(contributions, columns)]) for a pull that does not wait."""
         if number is None:
             number = self.open - 1 if self.open else 0
+        self._make_way_for(number)
         if number > self.open:
             return FUTURE_ROUND, 0, None
         if number < self.retired_below:
@@ -173,6 +191,10 @@ class Job:
         current = self.rounds[number]
         if number == self.open and not all(self._complete(n, current) for n in nodes):
             return DEADLINE_EXCEEDED, 0, None
+        graded = [n for n, node in enumerate(self.spec.nodes) if node.requires_grad]
+        is_empty = graded and not any(self._sum(n, current)[0] for n in graded)
+        if number < self.open and is_empty and self.spec.reduction == wire.MEAN:
+            return wire.OUT_OF_RANGE, 0, None
         return OK, number, [self._sum(n, current) for n in nodes]
 
     def _complete(self, n, current):

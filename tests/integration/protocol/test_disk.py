@@ -293,8 +293,8 @@ class FullDisk(Disk, ServerCase):
                 log.write(b"\xff")
             self.assertRegex(
                 self.refused_start(folder),
-                f"cannot restore the state directory '{folder}': its format is 255, .* start "
-                r"gradfoldd \d+\.\d+\.\d+, which wrote it",
+                f"cannot restore the state directory '{folder}': its format is 255, .*"
+                "Upgrade gradfold on this machine",
             )
 
     def test_a_damaged_state_is_put_aside(self):

@@ -155,7 +155,9 @@ class Model(ServerCase):
         """Waits until the newest round has closed, because closed rounds decide which one is
         retired."""
         if job.open:
-            self.pull(job.spec.name, [], round=job.open - 1, wait_ms=int(wire.DEADLINE * 1000))
+            code = job.pull(job.open - 1, [])[0]
+            wait_ms = int(wire.DEADLINE * 1000)
+            self.pull(job.spec.name, [], code=code, round=job.open - 1, wait_ms=wait_ms)
 
     def play(self, seed):
         rng = random.Random(seed)

@@ -73,9 +73,10 @@ class Pull(ServerCase):
         self.pull(job, [1, 0], DEADLINE_EXCEEDED)
 
     def test_a_node_without_contributions_is_zero_when_the_round_has_closed(self):
-        job = self.create([node(dtype, [3]) for dtype in range(1, 7)], reduction=MEAN)
+        job = self.create([node(dtype, [3]) for dtype in [*range(1, 7), F32]], reduction=MEAN)
+        self.accept(job, [tensor(6, [1, 2, 3])])
         self.close_round(job)
-        reply = self.pull(job, wait_ms=LONG)
+        reply = self.pull(job, nodes=range(6), wait_ms=LONG)
         self.assertEqual(bytes(reply.body), bytes(len(reply.body)))
         self.assertEqual([g.contributions for g in reply.result.gradients], [0] * 6)
 

@@ -24,7 +24,8 @@ def draw(rng, dtype):
 
 class Weights(ServerCase):
     def play(self, rng, reduction, weights):
-        job = self.create([node(dtype, [SIZE]) for dtype in DTYPES], reduction=reduction)
+        nodes = [node(dtype, [SIZE]) for dtype in DTYPES]
+        job = self.create(nodes, reduction=reduction, non_finite=wire.PROPAGATE)  # f16 overflows
         values = [[] for _ in DTYPES]
         for number, weight in enumerate(weights):
             tensors = []

@@ -170,7 +170,7 @@ class Orders(ServerCase):
     same bits."""
 
     def bits(self, pushes, dtype, size):
-        job = self.create([node(dtype, [size])])
+        job = self.create([node(dtype, [size])], non_finite=wire.PROPAGATE)  # f16 overflows
         for tensors in pushes:
             self.accept(job, tensors)
         self.close_round(job)

@@ -73,6 +73,9 @@ void tell_action(struct stage *s, const struct action *action)
         if (action->peer->intake.push->body_bytes > 0)
             tell(s, name_of(s, action->peer), "<-", "granted: its body is read into staging");
         break;
+    case ACTION_PROBE:
+        tell(s, name_of(s, action->peer), "<-", "probed: does its machine still answer?");
+        break;
     case ACTION_ABANDON:
         tell(s, name_of(s, action->peer), "<-", "closed: its client uses another connection");
         break;

@@ -88,7 +88,12 @@ static void an_answer_with_a_body_is_a_view_as_well(void **state)
     pull.gradients = gradients;
     pull.n_gradients = 2;
     gf_pull_result result;
-    push_once(f);
+    gf_push_args push = push_of(f, N, 1);
+    gf_tensor tensors[2] = {f->tensor, f->tensor};
+    tensors[1].node = gradients[1].node = 1;
+    push.tensors = tensors;
+    push.n_tensors = 2;
+    assert_ok(f, gf_push(f->client, &push, NULL, &f->error));
     assert_ok(f, gf_pull(f->client, &pull, &result, &f->error));
     for (int i = 0; i < 2; i++) {
         assert_memory_equal(gradients[i].data, f->data, BYTES);

@@ -1,0 +1,92 @@
+/* Which client acts as which worker of a plain part.
+ *
+ * A job's name is its only identity, so a new run can meet the pushes of an earlier one. Seats let
+ * the server notice three such cases, which core/requests/reused_names.c answers:
+ *
+ *   1. A push conflicts with one of a client that is still connected.
+ *   2. A client vanishes while its pull waits. Its worker is *absent*, and the open round waits for
+ *      it, because only that worker can confirm that its pushes belong to the present run.
+ *   3. All workers have pulled and said goodbye, so the run is *over*. Whoever repeats a push of
+ *      round 0 then gets the sum only if all pushes of that round are repeated.
+ *
+ * Seats are not recorded. A restarted server has lost all connections, and so cannot tell which
+ * clients have vanished. */
+#pragma once
+
+#include "core/core.h"
+#include "core/rounds/idempotency_keys.h"
+#include "core/rounds/part.h"
+
+struct seat {
+    struct list link; /* entry in peer.seats, where those that have pulled come last */
+    struct part *part;
+    struct peer *peer;   /* NULL: the client has no connection that the seat knows */
+    uint64_t client_id;  /* of the client that has last acted as the worker; 0: none */
+    uint64_t claimant;   /* id of a client that has got CONFLICT as the worker; 0: none */
+    uint64_t round;      /* of the client's last push */
+    uint32_t n_repeated; /* pushes of round 0 that the client has repeated after the run */
+    uint16_t attempt;    /* marks the keys of those pushes */
+    bool may_be_awaited; /* the client has promised a goodbye, and could repeat its pushes */
+    bool has_pulled;     /* since its last push */
+    bool is_done;        /* a client has pulled, and has then said goodbye */
+    bool is_absent;
+    bool is_repeating; /* the client has offered a push of round 0 after the run */
+    bool differs;      /* and that push was not the one of the run */
+};
+
+/* What a seat needs to know of a push. */
+struct seat_push {
+    struct peer *peer;
+    uint32_t worker;
+    uint64_t round;
+    bool may_be_awaited;
+};
+
+/* NULL: the part has no seats. */
+static inline struct seat *seat_of(const struct part *part, uint32_t worker)
+{
+    return part->seats != NULL && worker < part->rules.world_size ? &part->seats[worker] : NULL;
+}
+
+static inline bool seats_run_is_over(const struct part *part)
+{
+    return part->n_done == part->rules.world_size;
+}
+
+/* The push was added to its round. */
+void seats_note_push(struct part *part, struct seat_push push);
+
+/* The push has repeated an accepted one. confirms: no push of the worker can follow that differs. */
+void seats_note_repeat(struct part *part, struct seat_push push, bool confirms);
+
+/* The push has repeated this key of round 0 after the run. NULL: the push has differed. */
+void seats_note_repeat_of_run(struct part *part, struct seat_push push,
+                              struct idempotency_key *key);
+
+/* All pushes of round 0 were repeated, so the run goes on with its new clients. */
+void seats_resume_run(struct part *part);
+
+/* The push has got CONFLICT. */
+void seats_note_conflict(struct part *part, struct seat_push push);
+
+/* Gives the peer the seats that its client had on another connection, or has claimed. */
+void seats_note_pull(struct part *part, struct peer *peer, const struct own_push *own);
+
+/* The peer gets sums of this round. */
+void seats_note_sums(const struct part *part, struct peer *peer, uint64_t round);
+
+/* The seat in which the peer repeats round 0 after the run, preferably one that differs. NULL: none. */
+const struct seat *seats_find_repeating(const struct part *part, const struct peer *peer);
+
+/* The peer vanishes while it waits for this round, which is open. */
+void seats_note_absence(struct part *part, const struct peer *peer, uint64_t round);
+
+/* The open round closes, with or without its absent workers. */
+void seats_forget_absences(struct part *part);
+
+/* The connection of the seat counts as lost. */
+void seat_detach(struct seat *seat);
+
+void seats_note_goodbye(struct peer *peer);
+void seats_forget_peer(struct peer *peer);
+void seats_forget_part(struct part *part);
