@@ -54,6 +54,8 @@ with gradfold.connect(options.server) as client:
         grace=SYNC_SECONDS,
         retain_rounds=options.rounds + options.workers,  # each worker may push once after the end
     )
+    if job.open_round >= options.rounds:
+        digits.exit_as_finished(options.job)
     newest_round = job.open_round - 1
     for round_number in range(options.rounds):
         if round_number > newest_round:  # otherwise this worker must catch up first

@@ -148,9 +148,10 @@ def test_a_straggler_makes_fewer_steps_and_ends_with_the_same_weights(address, c
     fast, slow = (int(re.search(r"(\d+) steps", text)[1]) for text in outputs)
     assert 0 < slow < rounds < fast, outputs
     # No late push is lost: the rounds have the weight of all steps.
-    last_round = client.describe(name).open_round
-    client.close_round(name, last_round)
-    pulls = [client.pull(name, number) for number in range(last_round + 1)]
+    last_round = client.describe(name).rounds[-1]
+    if last_round.pushes:
+        client.close_round(name, last_round.round)
+    pulls = [client.pull(name, number) for number in range(client.describe(name).open_round)]
     assert sum(pull.weights["bias"] for pull in pulls) == fast + slow
 
 
@@ -166,5 +167,13 @@ def test_late_workers_finish_the_training_of_a_killed_worker(address, client, na
             victim.kill()
     outputs = run_all(commands[1:])
     [after_the_end] = run_all(commands[:1])
-    assert "worker 0: 0 steps" in after_the_end
-    assert_same_trained_weights([*outputs, after_the_end])
+    assert "has finished already" in after_the_end and "accuracy" not in after_the_end
+    assert_same_trained_weights(outputs)
+
+
+def test_a_second_run_of_the_numpy_worker_says_that_it_trains_a_new_model(address, client, name):
+    command = worker_command("numpy_worker.py", address, name, 0, 1, "--steps=50")
+    [first], [second] = run_all([command]), run_all([command])
+    note, result = second.splitlines(keepends=True)
+    assert "has finished a run already" in note and result == first
+    assert client.describe(name).open_round == 100

@@ -12,7 +12,7 @@ import pytest
 from cluster import run_script
 from pages import pasted
 from server import SCALE, wait_until
-from test_examples import EXAMPLES, assert_same_trained_weights, digits, start
+from test_examples import EXAMPLES, assert_same_trained_weights, digits, run_all, start
 
 import gradfold
 import gradfold.testing
@@ -119,12 +119,20 @@ def test_each_sum_is_applied_once_although_every_process_is_killed(tmp_path, quo
     assert_same_trained_weights([*outputs, digits.summary(replay(tmp_path), *digits.load()[1])])
 
 
+def test_a_second_run_says_that_the_job_has_finished_and_prints_no_model(address, name):
+    command = [f"{EXAMPLES}/parameter_server.py", f"--server={address}", f"--job={name}"]
+    commands = [[*command, "--steps=3", role] for role in ("--optimizer", "--worker=0")]
+    assert all("test accuracy" in said for said in run_all(commands))
+    for said in run_all(commands):
+        assert "has finished already" in said and "accuracy" not in said
+
+
 def test_the_commands_of_the_guide_train(tmp_path):
     (tmp_path / "client").symlink_to(f"{EXAMPLES}/..")
     commands = pasted("docs/push-pull.md", "--optimizer")
     said = run_script(tmp_path, f"serve '{JOB}*'\ndisown\n{commands}\nwait")
     results = re.findall(r"test accuracy.*", said)
-    assert len(results) == 4, said
+    assert len(results) + said.count("has finished already") == 4, said  # a worker may be late
     assert_same_trained_weights(results)
 
 
