@@ -48,7 +48,7 @@ class NotFound(Error):
 
 
 class AlreadyExists(Error):
-    """A job with this name and a different spec exists. The message names the first difference."""
+    """The name of the job is in use: by a job with a different spec, or by another run's pushes."""
 
     code = 5
 
@@ -132,7 +132,7 @@ class Unavailable(Error):
 
 
 class OutOfRange(Error):
-    """A sum is too large for the integer dtype of its node."""
+    """A sum is too large for the dtype of its node, or the round of a mean has no tensor."""
 
     code = 19
 
@@ -168,7 +168,7 @@ class ProtocolError(Error):
 
 
 class BufferMismatch(Error):
-    """A pulled node does not fit the given array."""
+    """A pulled node and the given array have different shapes or dtypes."""
 
     code = 104
 

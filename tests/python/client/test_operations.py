@@ -88,7 +88,7 @@ def test_giving_up(client, job):
 
 
 def test_arrays_live_as_long_as_the_operation(client, job):
-    array, into = W.copy(), np.empty_like(W)
+    array, into = client.buffer(W.shape), np.empty_like(W)
     kept = [weakref.ref(array), weakref.ref(into)]
     operation = client.push_pull_async(job, 0, 0, 0, {"weight": array}, {"weight": into})
     del array, into

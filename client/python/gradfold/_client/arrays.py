@@ -1,6 +1,9 @@
 """NumPy arrays as arguments and results of the C library."""
 
 import math
+import numbers
+import operator
+from decimal import Decimal
 from fractions import Fraction
 from typing import Any, NamedTuple
 
@@ -80,6 +83,17 @@ def unsigned(what: str, value: int, bits: int) -> int:
     return value
 
 
+def whole_weight(weight: Any) -> int:
+    """Takes a whole number of any type. A number of tokens is often the sum of a mask of floats."""
+    number: Any = weight.item() if hasattr(weight, "item") else weight
+    is_real = isinstance(number, (int, float, Decimal, numbers.Real))
+    if not is_real:
+        return operator.index(number)
+    if number % 1 != 0:
+        raise TypeError(f"weight is {number}, but must be a whole number. Scale the loss instead")
+    return int(number)
+
+
 def milliseconds(seconds: float | None, default: int = 0) -> int:
     if seconds is None:
         return default
@@ -123,6 +137,7 @@ def check_writeable(array: object, what: str) -> None:
     """The library writes to the memory of an array in place, so the memory must be in order."""
     if not isinstance(array, (np.ndarray, Quantized)):
         raise TypeError(f"{what}: expected a numpy.ndarray, not {type(array).__name__}")
+    leaves.refuse_masked(array, what)
     if not array.flags.c_contiguous:
         raise ValueError(f"{what}: the array is not C-contiguous")
     if not array.flags.writeable:
@@ -155,6 +170,14 @@ class Lent:
             "shape": shape,
             "typestr": typestr,
         }
+
+
+def copy_unless_lent(array: NDArray[Any]) -> NDArray[Any]:
+    """Returns a C-contiguous copy, or the array itself if it shows memory of the library."""
+    owner: object = array
+    while isinstance(owner, np.ndarray):
+        owner = owner.base
+    return array if isinstance(owner, Lent) else array.copy()
 
 
 def lent_array(

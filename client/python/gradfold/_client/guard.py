@@ -5,6 +5,7 @@ import sys
 import threading
 from collections.abc import Callable
 
+from gradfold import errors
 from gradfold._client.ffi import CData, ffi, lib
 
 
@@ -13,6 +14,10 @@ class Guard:
 
     `close()` never waits for these calls, because a signal handler may run in the middle of one. It
     cancels them, and the last one to return frees the handle.
+
+    Attributes:
+        says_goodbye: Freeing the handle tells the server that the program ends in an orderly way.
+        was_interrupted: The latest call has ended with the exception of a signal handler.
     """
 
     # __del__ methods need these functions at the interpreter's exit, when globals are gone.
@@ -22,6 +27,8 @@ class Guard:
     def __init__(self, handle: CData) -> None:
         self.lock = threading.RLock()  # also held while buffers, views and operations are freed
         self.closed = False
+        self.says_goodbye = False
+        self.was_interrupted = False
         self._handle = handle
         self._users = 0
         self._pid = os.getpid()
@@ -46,7 +53,10 @@ class Guard:
             self._users -= 1
             if self.closed and self._users == 0:
                 handle, self._handle = self._handle, ffi.NULL
-                lib.gf_close(handle)
+                if self.says_goodbye:
+                    lib.gf_close(handle)
+                else:
+                    lib.gf_abort(handle)
 
     def __enter__(self) -> CData:
         handle = self.acquire()
@@ -55,7 +65,8 @@ class Guard:
             raise RuntimeError("the gradfold client is closed")
         return handle
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        self.was_interrupted = error_type is not None and not issubclass(error_type, errors.Error)
         self.release()
 
     def close(self) -> None:

@@ -1,5 +1,6 @@
 """Jobs, their nodes and their rounds."""
 
+import dataclasses
 import functools
 from dataclasses import dataclass, field
 from typing import Any
@@ -174,6 +175,19 @@ def nodes_of(nodes: Tree) -> tuple[tuple[Node, ...], Structure | None]:
             )
     names = trees.node_names(paths)
     return tuple(map(_node_like, names, arrays)), structure
+
+
+def with_float_numbers(nodes: tuple[Node, ...]) -> tuple[Node, ...]:
+    """Gives float64 to each node that was made from a Python number, so its mean is not rounded."""
+    return tuple(map(_with_float_number, nodes))
+
+
+def _with_float_number(node: Node) -> Node:
+    if node._library != "number":
+        return node
+    float_node = dataclasses.replace(node, dtype="f64")
+    object.__setattr__(float_node, "_library", node._library)
+    return float_node
 
 
 def _node_like(name: str, leaf: Any) -> Node:

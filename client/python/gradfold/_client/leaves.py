@@ -39,6 +39,15 @@ def is_array(leaf: object) -> bool:
     )
 
 
+def refuse_masked(leaf: object, what: str) -> None:
+    """The bytes of a masked array include the values that its mask hides."""
+    if is_instance(leaf, "numpy.ma", "MaskedArray"):
+        raise TypeError(
+            f"{what}: the array is masked, and its mask would be ignored. Use a plain array, such "
+            "as array.filled(0)"
+        )
+
+
 def library_of_bfloat16(dtype: Any) -> str | None:
     """Returns the `LeafType.library` whose bfloat16 this dtype is, or None for a different dtype.
 

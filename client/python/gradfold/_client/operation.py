@@ -6,7 +6,7 @@ import math
 import time
 import warnings
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
 
 from gradfold import errors
 from gradfold._client.ffi import CData, Struct, ffi, lib
@@ -24,8 +24,10 @@ class Submission(Generic[Result]):
 
     Attributes:
         waiting: The number of threads that wait for the gf_op.
-        is_dropped: The program has no `Operation` for this submission any more.
         is_collected: The outcome is in `result` or `failure`.
+        is_seen: The program has got the outcome, or has cancelled the operation.
+        on_seen: Is called when `is_seen` is set.
+        on_dropped: Is called when the program has no `Operation` for this submission any more.
     """
 
     def __init__(
@@ -33,8 +35,10 @@ class Submission(Generic[Result]):
     ):
         self.guard = guard
         self.waiting = 0
-        self.is_dropped = False
         self.is_collected = False
+        self.is_seen = False
+        self.on_seen: Callable[[Submission[Any]], None] | None = None
+        self.on_dropped: Callable[[Submission[Any]], None] | None = None
         self.result: Result | None = None
         self.failure: errors.Error | None = None
         self._arguments = arguments  # the library borrows their memory until gf_op_free()
@@ -56,7 +60,7 @@ class Submission(Generic[Result]):
         with self.guard.lock:
             return not self.handle or bool(lib.gf_op_test(self.handle))
 
-    def read_failure(self) -> errors.Error | None:
+    def _read_failure(self) -> errors.Error | None:
         """Returns the failure of the gf_op, which must be complete."""
         error = ffi.new("gf_error *")
         code = lib.gf_op_wait(self.handle, error)
@@ -69,7 +73,7 @@ class Submission(Generic[Result]):
         """
         if not self.is_collected:
             if self.done:
-                self.failure = self.read_failure()
+                self.failure = self._read_failure()
             else:
                 self.failure = errors.Cancelled("the operation was cancelled")
             if self.failure is None:
@@ -80,6 +84,13 @@ class Submission(Generic[Result]):
             self._free_handle()
             self._arguments = []
             self._read_result = None  # it may refer to arrays
+
+    def hand_over(self) -> None:
+        """Collects the outcome for the program. Hold the lock of the guard."""
+        self.is_seen = True
+        if self.on_seen is not None:
+            self.on_seen(self)
+        self.collect()
 
     def _free_handle(self) -> None:
         if handle := self.handle:
@@ -106,8 +117,8 @@ class Submission(Generic[Result]):
 class Operation(Generic[Result]):
     """A push, a pull, or both, in progress. `wait()` returns the result.
 
-    The operation keeps its arrays, and does not copy them: they must not change until it is
-    complete. Any thread may wait for it.
+    The operation borrows the arrays of `into`, and pushed arrays of `Client.buffer()`: leave them
+    alone until it is complete. Any thread may wait for it.
 
     A push continues if the program drops its operation, and a later call of the client raises its
     failure. Any other operation that is dropped before it is complete is cancelled.
@@ -139,16 +150,17 @@ class Operation(Generic[Result]):
             wait_any([self], timeout)
         submission = self._submission
         with submission.guard.lock:
-            submission.collect()
+            submission.hand_over()
         if submission.failure is not None:
             # A stored traceback would keep the caller's objects alive, until the next collection.
             raise copy.copy(submission.failure)
         return cast(Result, submission.result)
 
     def cancel(self) -> None:
-        """Stops the operation, so that its arrays may be changed.
+        """Stops the operation, so that the arrays that it borrows may be changed.
 
-        The server may have accepted a push anyway. Does nothing if the operation is complete.
+        The server may have accepted a push anyway. If it has not, the worker's next final push of
+        that round fails, and can be repeated. Of a complete operation, only the error is dismissed.
         Raises RuntimeError while another thread waits for the operation.
         """
         submission = self._submission
@@ -156,10 +168,11 @@ class Operation(Generic[Result]):
         with submission.guard.lock:
             if submission.waiting:
                 raise RuntimeError("cannot cancel: another thread is waiting for this operation")
-            submission.collect()
+            submission.hand_over()
 
     def __del__(self) -> None:
-        self._submission.is_dropped = True
+        if on_dropped := self._submission.on_dropped:
+            on_dropped(self._submission)
 
 
 def wait_any(
@@ -190,6 +203,7 @@ def wait_any(
     with guard.lock:
         for submission in submissions:
             submission.waiting += 1
+    guard.was_interrupted = False
     try:
         for operation in operations:
             if not operation._submission.handle:
@@ -202,9 +216,13 @@ def wait_any(
                 errors.checked(lib.gf_op_wait_any_for, handles, len(handles), slice_ms, index)
                 return operations[int(index[0])]
             if time.monotonic() >= end:
-                raise TimeoutError(f"no operation is complete after {timeout:g} s")
+                break
+    except BaseException:  # a signal handler has raised it
+        guard.was_interrupted = True
+        raise
     finally:
         with guard.lock:
             for submission in submissions:
                 submission.waiting -= 1
         guard.release()
+    raise TimeoutError(f"no operation is complete after {timeout:g} s")

@@ -8,6 +8,7 @@ from numpy.typing import ArrayLike, DTypeLike, NDArray
 
 from gradfold._client.dtypes import DTYPES, QUANTIZED
 from gradfold._client.ffi import CODES, ffi, lib
+from gradfold._client.leaves import refuse_masked
 
 
 class Quantized:
@@ -76,6 +77,7 @@ def quantize(array: ArrayLike, out: Quantized | None = None, dtype: str | None =
     Raises:
         ValueError: `out` has a different shape or dtype, or is read-only.
     """
+    refuse_masked(array, "cannot quantize")
     array = np.asarray(array, np.float32)
     out = Quantized(array.shape, dtype=dtype or "i8_block") if out is None else out
     if out.shape != array.shape:

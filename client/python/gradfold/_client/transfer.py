@@ -7,6 +7,7 @@ A model has hundreds of arrays, and pushes the same structure in each round. So 
 2. A call flattens its tree, finds the layout, copies a C array, and sets the addresses in the copy.
 """
 
+import collections
 import functools
 import itertools
 import operator
@@ -23,7 +24,7 @@ from gradfold._client.dtypes import QUANTIZED
 from gradfold._client.ffi import CODES, ROUND_STATES, CData, Struct, address_of, ffi, lib, to_str
 from gradfold._client.guard import Guard, Owned
 from gradfold._client.job import Job, Node
-from gradfold._client.leaves import LeafType, any_to_numpy, is_instance
+from gradfold._client.leaves import LeafType, any_to_numpy, is_instance, refuse_masked
 from gradfold._client.quantization import Quantized
 from gradfold._client.sum_memory import Spares, SumMaker
 from gradfold._client.sum_types import Libraries
@@ -254,16 +255,22 @@ class Layout:
     def _title(self, index: int) -> str:
         return f"node {self.nodes[index].name or self.ids[index]!r}"
 
-    def tensors(self, leaves: list[Any]) -> tuple[CData, object, Libraries]:
-        """Returns the gf_tensor of each leaf, the memory that they borrow, and their libraries."""
+    def tensors(self, leaves: list[Any], copies: bool) -> tuple[CData, object, Libraries]:
+        """Returns the gf_tensor of each leaf, the memory that they borrow, and their libraries.
+
+        Args:
+            copies: True borrows no memory of the program, except that of `Client.buffer()`.
+        """
         tensors = self._tensors
         are_numpy = set(map(type, leaves)) == _ONLY_NUMPY
+        if are_numpy and copies:
+            leaves, copies = list(map(arrays.copy_unless_lent, leaves)), False
         if are_numpy and tensors.kinds.fit_numpy_arrays(leaves):
             try:
                 return tensors.table.with_memories(leaves), (leaves, tensors), tensors.libraries
             except ValueError:  # an array is not contiguous
                 pass
-        contributions = list(map(_contribution, leaves, self.nodes))
+        contributions = list(map(_contribution, leaves, self.nodes, itertools.repeat(copies)))
         if are_numpy:
             kinds = _Kinds(list(map(_shape_of, leaves)), list(map(_dtype_of, leaves)), None)
         else:
@@ -297,6 +304,12 @@ class Layout:
     @functools.cached_property
     def gradients(self) -> _Table:
         """The gf_gradient of each leaf of a pull, without the addresses."""
+        if len(set(self.ids)) < len(self.ids):
+            [(node_id, _)] = collections.Counter(self.ids).most_common(1)
+            raise ValueError(
+                f"cannot pull {self._title(self.ids.index(node_id))} twice: give either its name "
+                "or its id"
+            )
         entries = ffi.new("gf_gradient[]", len(self.nodes))
         for entry, node_id, node in zip(entries, self.ids, self.nodes):
             entry.node, entry.dtype = node_id, CODES[node.dtype]
@@ -320,24 +333,33 @@ class Layout:
 
     def check_targets(self, leaves: list[Any]) -> None:
         """Raises unless the library can write the sums of the nodes to the leaves."""
-        for index, (leaf, entry) in enumerate(zip(leaves, self.gradients.entries)):
+        for index, leaf in enumerate(leaves):
             what, node = f"cannot pull {self._title(index)}", self.nodes[index]
             arrays.check_writeable(leaf, what)
             dtype = arrays.dtype_name(leaf.dtype, what, may_be_bits=True)
-            if dtype != node.dtype or leaf.nbytes != entry.bytes:
+            if dtype != node.dtype or leaf.shape != node.shape:
                 raise errors.BufferMismatch(
                     f"{what}: the node is {node.dtype} of the shape {node.shape}, "
                     f"and the array is {dtype} of the shape {leaf.shape}"
                 )
 
 
-def _contribution(leaf: Any, node: Node) -> tuple[Array, LeafType]:
-    """Returns a leaf as a C-contiguous array. Copies it only if its memory is not in that order."""
+def _contribution(leaf: Any, node: Node, copies: bool) -> tuple[Array, LeafType]:
+    """Returns a leaf as a C-contiguous array. With `copies`, the program cannot change that."""
     if isinstance(leaf, Quantized):
+        if copies:
+            leaf = Quantized(leaf.shape, arrays.copy_unless_lent(leaf.memory), leaf.dtype)
         return leaf, LeafType("numpy")
+    refuse_masked(leaf, f"cannot push to node {node.name!r}")
     array, leaf_type = any_to_numpy(arrays.with_dtype_of_node(leaf, node.dtype))
     if type(leaf) in (int, float):
         leaf_type = LeafType("number")
+    is_float_number = node._library == "number" and node.dtype == "f64"
+    if is_float_number and array.dtype.kind == "i" and not isinstance(leaf, np.ndarray):
+        return array.astype(np.float64), leaf_type  # a count, such as `(labels == guesses).sum()`
+    is_copy = leaf_type.library == "torch" and not leaf.is_cpu
+    if copies and not is_copy:
+        array = arrays.copy_unless_lent(array)
     return np.asarray(array, order="C"), leaf_type
 
 
@@ -384,6 +406,7 @@ class Push:
 
     Args:
         job_id: The id of the layout's job. With 0, the library uses the id that it remembers.
+        copies: True lets the program change its arrays, except those of `Client.buffer()`.
 
     Attributes:
         libraries: The libraries that the leaves come from, which decide the types of the sums.
@@ -403,7 +426,9 @@ class Push:
         scalars: Scalars,
         weight: int,
         timeout: float | None,
+        copies: bool,
     ):
+        weight = arrays.whole_weight(weight)
         if weight == 0:
             raise ValueError(
                 "weight is 0, but must be at least 1. A worker without samples should push no "
@@ -412,7 +437,7 @@ class Push:
         if not 1 <= weight <= WEIGHT_MAX:
             raise ValueError(f"weight is {weight}, but must be 1 to {WEIGHT_MAX}")
         self.place, self.job_id, self.layout = place, job_id, layout
-        entries, borrowed, self.libraries = layout.tensors(leaves)
+        entries, borrowed, self.libraries = layout.tensors(leaves, copies)
         job, part = _job_and_part(place)
         pointer = ffi.new("gf_push_args *")
         pointer.size = _PUSH_ARGS_BYTES
