@@ -177,6 +177,90 @@ float arithmetic_largest(const float *floats, size_t count)
     return float_of_bits((uint32_t)largest);
 }
 
+/* -- Sums that overflow ------------------------------------------------------------------------ */
+
+/* The bits that are set in infinity and in NaN, or 0 for integers. */
+static uint64_t exponent_mask(gf_dtype dtype)
+{
+    switch (dtype) {
+    case GF_F16:
+        return F16_INFINITY;
+    case GF_BF16:
+        return F32_INFINITY >> 16;
+    case GF_F32:
+        return F32_INFINITY;
+    case GF_F64:
+        return UINT64_C(0x7ff) << 52;
+    default:
+        return 0;
+    }
+}
+
+static bool element_is_finite(const uint8_t *element, size_t width, uint64_t mask)
+{
+    uint64_t bits = 0;
+    memcpy(&bits, element, width);
+    return (bits & mask) != mask;
+}
+
+/* Tests 8 bytes at a time, because each sum of a machine passes here. Adding 1 to an exponent
+ * carries into the sign only if all of its bits are set. */
+static bool all_are_finite(const uint8_t *elements, size_t bytes, size_t width, uint64_t mask)
+{
+    uint64_t masks = 0, ones = 0, carries = 0, word = 0;
+    for (size_t shift = 0; shift < 64; shift += 8 * width) {
+        masks |= mask << shift;
+        ones |= (mask & -mask) << shift;
+    }
+    const size_t whole = bytes - bytes % sizeof word;
+    memcpy(&word, elements + whole, bytes - whole);
+    carries = (word & masks) + ones;
+    for (size_t offset = 0; offset < whole; offset += sizeof word) {
+        memcpy(&word, elements + offset, sizeof word);
+        carries |= (word & masks) + ones;
+    }
+    return (carries & (masks + ones)) == 0;
+}
+
+static bool element_has_overflowed(const uint8_t *const *inputs, size_t n_inputs,
+                                   const uint8_t *sum, size_t offset, size_t width, uint64_t mask)
+{
+    if (element_is_finite(sum + offset, width, mask))
+        return false;
+    for (size_t input = 0; input < n_inputs; input++)
+        if (!element_is_finite(inputs[input] + offset, width, mask))
+            return false;
+    return true;
+}
+
+bool arithmetic_has_overflowed(gf_dtype dtype, const uint8_t *const *inputs, size_t n_inputs,
+                               size_t count, const uint8_t *sum)
+{
+    const uint64_t mask = exponent_mask(dtype);
+    const size_t width = (size_t)gf_dtype_bytes(dtype, 1);
+    if (mask == 0 || all_are_finite(sum, count * width, width, mask))
+        return false;
+    for (size_t offset = 0; offset < count * width; offset += width)
+        if (element_has_overflowed(inputs, n_inputs, sum, offset, width, mask))
+            return true;
+    return false;
+}
+
+void arithmetic_split_sum(gf_dtype dtype, const uint8_t *const *inputs, size_t n_inputs,
+                          size_t count, const uint8_t *sum, uint8_t *terms)
+{
+    const uint64_t mask = exponent_mask(dtype);
+    const size_t width = (size_t)gf_dtype_bytes(dtype, 1), bytes = count * width;
+    const uint64_t negative_zero = UINT64_C(1) << (8 * width - 1); /* changes no sum, not even -0 */
+    for (size_t offset = 0; offset < bytes; offset += width) {
+        const bool is_split = element_has_overflowed(inputs, n_inputs, sum, offset, width, mask);
+        memcpy(terms + offset, (is_split ? inputs[0] : sum) + offset, width);
+        for (size_t input = 1; input < n_inputs; input++)
+            memcpy(terms + input * bytes + offset,
+                   is_split ? inputs[input] + offset : (const uint8_t *)&negative_zero, width);
+    }
+}
+
 /* -- Quantization, in batches that stay in the cache ------------------------------------------- */
 
 /* A batch as an array of its own. The widest format is bfloat16. */

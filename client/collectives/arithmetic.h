@@ -9,6 +9,15 @@
 void arithmetic_reduce(gf_dtype dtype, gf_reduction reduction, const uint8_t *const *inputs,
                        size_t n_inputs, size_t count, uint8_t *result);
 
+/* Tells whether finite inputs have given an infinite element of `sum`. */
+bool arithmetic_has_overflowed(gf_dtype dtype, const uint8_t *const *inputs, size_t n_inputs,
+                               size_t count, const uint8_t *sum);
+
+/* Writes `n_inputs` arrays to `terms`, one after the other. Their exact sum is `sum` where that has
+ * not overflowed, and the exact sum of the inputs elsewhere. */
+void arithmetic_split_sum(gf_dtype dtype, const uint8_t *const *inputs, size_t n_inputs,
+                          size_t count, const uint8_t *sum, uint8_t *terms);
+
 void arithmetic_to_floats(gf_dtype dtype, const uint8_t *elements, size_t count, float *floats);
 void arithmetic_from_floats(gf_dtype dtype, const float *floats, size_t count, uint8_t *elements);
 

@@ -17,10 +17,24 @@ void calls_add(struct calls *calls, const struct shards *shards, struct transfer
 {
     transfer->outcome.code = GF_OK;
     transfer->sum_of_hashes = transfer->hash;
+    transfer->shapes_differ = false;
     if (shards->group->workers == 1 && !calls->is_shown)
         atomic_store(&transfer->is_done, true);
     else
         calls->waiting[calls->n_waiting++] = transfer;
+}
+
+static struct call_vote vote_of(const struct transfer *transfer)
+{
+    const int64_t shape = transfer->shape;
+    return (struct call_vote){transfer->hash, 1, shape != 0, shape, shape * shape};
+}
+
+/* Numbers are all equal only if the mean of their squares is the square of their mean. */
+static bool shapes_are_equal(const struct call_vote *sum)
+{
+    const int64_t mean = sum->shapes > 0 ? sum->shape / sum->shapes : 0;
+    return sum->shape == sum->shapes * mean && sum->shape_squared == sum->shape * mean;
 }
 
 static gf_code calls_begin_round(struct calls *calls, const struct shards *shards, gf_error *error)
@@ -29,7 +43,7 @@ static gf_code calls_begin_round(struct calls *calls, const struct shards *shard
     struct shard_request *request = &calls->request;
     memset(calls->votes, 0, sizeof calls->votes);
     for (size_t i = 0; i < calls->n_waiting && i < CALLS_OF_ROUND; i++)
-        calls->votes[i] = (struct call_vote){calls->waiting[i]->hash, 1};
+        calls->votes[i] = vote_of(calls->waiting[i]);
     shard_request_reserve(request, shards, &calls->part, true, false);
     request->gradients[0] = (gf_gradient){.data = calls->sums, .bytes = sizeof calls->sums};
     const gf_node node = {
@@ -52,6 +66,7 @@ static void calls_end_round(struct calls *calls, const struct shards *shards, gf
     while (code == GF_OK && n < CALLS_OF_ROUND && calls->votes[n].machines == 1 &&
            (n == 0 || calls->sums[n].machines == shards->group->workers)) {
         calls->waiting[n]->sum_of_hashes = calls->sums[n].hash;
+        calls->waiting[n]->shapes_differ = !shapes_are_equal(&calls->sums[n]);
         atomic_store(&calls->waiting[n++]->is_done, true);
     }
     if (code != GF_OK) {

@@ -13,6 +13,9 @@
 struct call_vote {
     int64_t hash;
     int64_t machines;
+    int64_t shapes;        /* the number of machines that have given a shape */
+    int64_t shape;         /* the hash of the shape, or 0 */
+    int64_t shape_squared; /* with the two fields above, tells whether all given shapes are equal */
 };
 
 struct calls {
@@ -27,7 +30,8 @@ struct calls {
 
 void calls_init(struct calls *calls, const struct shards *shards, bool is_shown);
 
-/* Takes a transfer with a hash. When it is done, it has `sum_of_hashes`, or a failure. */
+/* Takes a transfer with a hash. When it is done, it has `sum_of_hashes` and `shapes_differ`, or
+ * a failure. */
 void calls_add(struct calls *calls, const struct shards *shards, struct transfer *transfer);
 
 /* Ends the round in flight if its sum has come, and begins the next one. */

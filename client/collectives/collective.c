@@ -104,6 +104,12 @@ gf_code collective_prepare(gf_collective *collective, const struct comm_group *g
     collective->timeout_ms = known.timeout_ms;
     signature->hash = hash_of_call(collective, known.description != NULL ? known.description
                                                                          : signature->description);
+    if (known.shape != NULL) {
+        const size_t length = strlen(signature->description);
+        snprintf(signature->description + length, DESCRIPTION_BYTES - length, " with the shape %s",
+                 known.shape);
+        signature->shape = (int64_t)(XXH3_64bits(known.shape, strlen(known.shape)) >> 39) + 1;
+    }
     return GF_OK;
 }
 

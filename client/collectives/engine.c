@@ -115,9 +115,14 @@ static void issue_call(gf_comm *comm, struct transfer *transfer, bool *is_issued
     const gf_collective *collective = transfer->chunk.collective;
     *is_issued = true;
     transfer->hash = collective->signature.hash;
+    transfer->shape = collective->signature.shape;
     for (size_t i = 0; i < comm->machine.n; i++) {
-        const uint8_t *theirs = neighbour_entry(&comm->machine.neighbours[i], comm->issued);
-        transfer->calls_differ |= memcmp(theirs, &transfer->hash, sizeof transfer->hash) != 0;
+        struct signature theirs;
+        memcpy(&theirs, neighbour_entry(&comm->machine.neighbours[i], comm->issued), sizeof theirs);
+        if (transfer->shape == 0)
+            transfer->shape = theirs.shape;
+        transfer->calls_differ |= theirs.hash != transfer->hash;
+        transfer->calls_differ |= theirs.shape != 0 && theirs.shape != transfer->shape;
     }
     if (transfer->calls_differ) /* no sum of hashes is negative, so all machines notice */
         transfer->hash = INT64_MIN / comm->group.workers;
@@ -242,8 +247,8 @@ static gf_code retire_as_leader(gf_comm *comm, struct transfer *transfer, gf_err
                              transfer->largest, error);
     if (code != GF_OK)
         return cannot_finish(comm, code, error->message, error);
-    if (chunk->segment == NULL &&
-        (transfer->calls_differ || transfer->sum_of_hashes != transfer->hash * comm->group.workers))
+    if (chunk->segment == NULL && (transfer->calls_differ || transfer->shapes_differ ||
+                                   transfer->sum_of_hashes != transfer->hash * comm->group.workers))
         return calls_differ(comm, error);
     for (size_t i = 0; i < comm->machine.n; i++)
         atomic_store(&comm->machine.neighbours[i].mailbox->done, comm->retired + 1);

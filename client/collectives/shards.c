@@ -358,20 +358,24 @@ bool shard_request_reads_in_place(const struct shard_request *request, const str
 }
 
 gf_code shard_request_through_slot(struct shard_request *request, const struct shards *shards,
-                                   const struct chunk *chunk, const uint8_t *push, uint8_t *pull,
-                                   gf_error *error)
+                                   const struct chunk *chunk, const uint8_t *push, size_t n_terms,
+                                   uint8_t *pull, gf_error *error)
 {
     const gf_collective *collective = chunk->collective;
     const gf_dtype dtype = collective->dtype != 0 ? collective->dtype : GF_I64;
     const uint64_t width = gf_dtype_bytes(dtype, 1), count = (chunk->bytes + width - 1) / width;
-    gf_tensor tensors[SHARD_REQUEST_NODES_MAX];
+    gf_tensor *tensors = calloc(n_terms * SHARD_REQUEST_NODES_MAX + 1, sizeof *tensors);
+    if (tensors == NULL)
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a push");
     uint64_t shapes[SHARD_REQUEST_NODES_MAX], offset = 0;
     size_t n = 0;
     for (uint64_t node = SHARD_REQUEST_NODES_MAX; node-- > 0;) {
         if ((count >> node & 1) == 0)
             continue;
         shapes[n] = UINT64_C(1) << node;
-        tensors[n] = (gf_tensor){node, dtype, &shapes[n], 1, push != NULL ? push + offset : NULL};
+        for (size_t term = 0; term < n_terms; term++)
+            tensors[n * n_terms + term] =
+                (gf_tensor){node, dtype, &shapes[n], 1, push + term * chunk->bytes + offset};
         request->gradients[n] = (gf_gradient){
             .node = node, .data = pull != NULL ? pull + offset : NULL, .bytes = shapes[n] * width};
         offset += shapes[n++] * width;
@@ -380,11 +384,14 @@ gf_code shard_request_through_slot(struct shard_request *request, const struct s
         request->gradients[0] = (gf_gradient){.data = &request->ignored, .bytes = width};
     const gf_push_args args = {
         .tensors = tensors,
-        .n_tensors = push != NULL ? n : 0,
+        .n_tensors = n * n_terms,
         .weight = collective->reduction == GF_MEAN ? shards->group->local_size : 1};
     struct slot_spec spec;
     slot_spec_init(&spec, shards, chunk, dtype);
-    return shard_request_start(request, shards, &spec.args, args, pull != NULL ? n : 1, error);
+    const gf_code code =
+        shard_request_start(request, shards, &spec.args, args, pull != NULL ? n : 1, error);
+    free(tensors);
+    return code;
 }
 
 /* -- Requests ---------------------------------------------------------------------------------- */
@@ -481,6 +488,8 @@ void shard_request_clear(struct shard_request *request)
     gf_op_free(request->op);
     gf_op_free(request->creation);
     request->op = request->creation = NULL;
+    free(request->terms);
+    request->terms = NULL;
 }
 
 /* -- Who is missing ---------------------------------------------------------------------------- */

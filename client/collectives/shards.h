@@ -96,6 +96,7 @@ struct shard_request {
     gf_op *op;
     gf_gradient gradients[SHARD_REQUEST_NODES_MAX];
     size_t n_gradients;
+    uint8_t *terms;   /* memory of the push that shard_request_clear() frees, or NULL */
     uint64_t ignored; /* the element that a worker pulls only to see the end of a round */
 };
 
@@ -129,10 +130,11 @@ bool shard_request_reads_in_place(const struct shard_request *request, const str
                                   const struct chunk *chunk);
 
 /* Sends a chunk through its slot. push, pull: its bytes, padded to a multiple of 8 if they are
- * moved; NULL: this worker has or needs none. They may be equal. */
+ * moved; NULL: this worker has or needs none. They may be equal.
+ * n_terms: the number of contributions at `push`, one after the other. */
 gf_code shard_request_through_slot(struct shard_request *request, const struct shards *shards,
-                                   const struct chunk *chunk, const uint8_t *push, uint8_t *pull,
-                                   gf_error *error);
+                                   const struct chunk *chunk, const uint8_t *push, size_t n_terms,
+                                   uint8_t *pull, gf_error *error);
 
 /* Returns the spec of a part without nodes. shard_request_start() sets its `part`. */
 gf_job_args shard_part_spec(const struct shards *shards);

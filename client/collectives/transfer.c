@@ -1,8 +1,10 @@
 #include "collectives/transfer.h"
 
+#include <stdlib.h>
 #include <string.h>
 
 #include "collectives/arithmetic.h"
+#include "link/report.h"
 
 static void copy_chunk(uint8_t *to, const uint8_t *from, size_t bytes)
 {
@@ -32,6 +34,27 @@ static const uint8_t *gather_inputs(const struct transfer *transfer,
     return sum;
 }
 
+/* The sum of this machine can overflow although the sum of all ranks fits: 40,000 + 40,000 - 40,000
+ * in float16. Then the server gets the ranks' own numbers for those elements. Call this right after
+ * gather_inputs(). */
+static gf_code split_overflowed_sum(struct transfer *transfer, const struct workspace *workspace,
+                                    const uint8_t **push, size_t *n_terms, gf_error *error)
+{
+    const struct chunk *chunk = &transfer->chunk;
+    const gf_dtype dtype = chunk->collective->dtype;
+    const size_t n_inputs = workspace->machine->n + 1;
+    if (chunk->collective->reduction != GF_SUM || n_inputs == 1 ||
+        !arithmetic_has_overflowed(dtype, workspace->inputs, n_inputs, chunk->count, *push))
+        return GF_OK;
+    uint8_t *terms = malloc(n_inputs * chunk->bytes);
+    if (terms == NULL)
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a sum that overflows");
+    arithmetic_split_sum(dtype, workspace->inputs, n_inputs, chunk->count, *push, terms);
+    *push = transfer->request.terms = terms;
+    *n_terms = n_inputs;
+    return GF_OK;
+}
+
 /* A sum may overwrite its push: the server answers the push first, so it is never repeated then. */
 static gf_code begin_exact(struct transfer *transfer, const struct workspace *workspace,
                            gf_error *error)
@@ -48,13 +71,17 @@ static gf_code begin_exact(struct transfer *transfer, const struct workspace *wo
     if (is_wanted && (is_sum || push == NULL))
         pull = output != NULL && padding == 0 ? output : transfer->buffer;
     transfer->result = pull != NULL ? pull : is_sum ? NULL : push;
-    if (push != NULL &&
+    size_t n_terms = push != NULL ? 1 : 0;
+    if (split_overflowed_sum(transfer, workspace, &push, &n_terms, error) != GF_OK)
+        return error->code;
+    if (n_terms == 1 &&
         (padding > 0 || shard_request_reads_in_place(&transfer->request, shards, chunk))) {
         copy_chunk(transfer->buffer, push, chunk->bytes);
         memset(transfer->buffer + chunk->bytes, 0, padding);
         push = transfer->buffer;
     }
-    return shard_request_through_slot(&transfer->request, shards, chunk, push, pull, error);
+    return shard_request_through_slot(&transfer->request, shards, chunk, push, n_terms, pull,
+                                      error);
 }
 
 void transfer_begin(struct transfer *transfer, const struct workspace *workspace)

@@ -18,13 +18,15 @@ struct transfer {
     struct shard_request request; /* part NULL: the chunk stays on this machine */
     struct bucket *bucket;        /* NULL: the chunk is exact */
     int64_t hash;                 /* hash of a collective call, which the ranks compare */
-    bool calls_differ;            /* the ranks of this machine have made different calls */
+    int64_t shape;     /* hash of the shape that ranks of this machine have given, or 0 */
+    bool calls_differ; /* the ranks of this machine have made different calls */
 
     /* Set by the lane. */
     uint8_t *buffer;       /* CHUNK_BYTES_MAX of the lane's memory */
     const uint8_t *result; /* NULL: this machine needs none */
     int64_t sum_of_hashes;
-    float largest; /* magnitude in a bucket's mean */
+    bool shapes_differ; /* two machines have given different shapes */
+    float largest;      /* magnitude in a bucket's mean */
     gf_error outcome;
     atomic_bool is_done;
 };

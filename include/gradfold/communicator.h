@@ -22,8 +22,9 @@
  * They must not overlap in another way. A rank that does not need the result gives NULL for `recv`.
  *
  * SUMS. The ranks of one machine are added in their order as float64, and rounded to the dtype. The
- * sum of the machines is exact, and is rounded once. All ranks get the same bits. Integers wrap
- * around within a machine. If the sum of the machines does not fit, the error is GF_OUT_OF_RANGE.
+ * sum of the machines is exact, and is rounded once. Where a machine's sum overflows, its ranks
+ * count as machines. All ranks get the same bits. Integers wrap around within a machine. If the sum
+ * of the machines does not fit, the error is GF_OUT_OF_RANGE.
  *
  * ERRORS. After a collective has failed, its `recv` is undefined, and all later collectives of the
  * communicator fail with the same error:
@@ -124,6 +125,9 @@ typedef struct gf_call {
      * its arguments. */
     const char *description;
     uint32_t timeout_ms; /* GF_DEFAULT_TIMEOUT: that of the communicator */
+    /* A text such as "[2, 3]", which must be equal on all ranks that give one; copied. NULL: fits
+     * any shape. */
+    const char *shape;
 } gf_call;
 
 /* Each rank gets the sum or the mean of all ranks' `count` elements. */

@@ -177,6 +177,32 @@ def test_generated_collectives_are_exact(far, name, machines):
     assert ranks.run(body, machines, far.where, name) == [100] * sum(machines)
 
 
+def overflow(rank):
+    """Each column is a case. The first three ranks share a machine."""
+    for dtype in FLOATS:
+        big, inf = torch.finfo(dtype).max, float("inf")
+        tiny = torch.finfo(dtype).eps / 4  # the sum of a machine rounds it away
+        rows = [
+            [big, -big, big, inf, big, 1, -0.0],
+            [big, -big, big, 1, big, tiny, -0.0],
+            [1, -big, 0, 1, big, 0, -0.0],
+            [-big, big, 0, 1, -inf, -1, -0.0],
+            [-big, big, 0, 1, 0, 0, -0.0],
+        ]
+        wanted = torch.tensor([1, -big, inf, inf, -inf, 0, 0], dtype=dtype)
+        own = torch.tensor(rows[rank], dtype=dtype)
+        for count in (1, 300_001):
+            dist.all_reduce(total := own.repeat(count))
+            assert torch.equal(total, wanted.repeat(count)), (dtype, total)
+        dist.reduce_scatter_tensor(part := torch.empty_like(own), own.repeat(5))
+        assert torch.equal(part, wanted), (dtype, part)
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_a_sum_is_infinite_only_if_that_of_all_ranks_is(far, name, is_private):
+    ranks.run(overflow, [3, 2], None if is_private else far.where, name)
+
+
 def test_ranks_beside_the_server_are_its_workers(running, name):
     body = functools.partial(generated, 5, 50, [[0], [1], [2]])
     assert ranks.run(body, [3], running.unix, name) == [50] * 3

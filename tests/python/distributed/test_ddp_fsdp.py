@@ -111,8 +111,8 @@ def two_by_two(rank):
     ]
 
 
-def test_machines_add_first_and_their_own_groups_use_gloo(far, name):
-    assert ranks.run(two_by_two, [2, 2], far.where, name) == [["gradfold", "gradfold", "gloo"]] * 4
+def test_machines_add_first_also_in_a_mesh(far, name):
+    assert ranks.run(two_by_two, [2, 2], far.where, name) == [["gradfold"] * 3] * 4
 
 
 MEGABYTE = 1 << 20

@@ -1,4 +1,4 @@
-# Tests _watchdog.py.
+# Tests _watchdog.py, _shapes.py, _callbacks.py.
 """Ranks that make different calls, that are missing, or whose server is restarted."""
 
 import datetime
@@ -71,6 +71,163 @@ def test_different_calls_are_named_on_all_ranks(far, name):
         ]
     ]
     assert page_of(far, name)["notice"].startswith(f"{begin}all_reduce(bfloat16[4], SUM) by rank 0")
+
+
+def collectives_with(tensor):
+    """Each takes a group of three. The tensors of one rank fit together."""
+
+    def rows():
+        return [tensor.clone() for _ in range(3)]
+
+    def at_root():
+        return rows() if dist.get_rank() == 0 else None
+
+    whole, flat = torch.cat(rows()), torch.zeros(tensor.numel())
+    return [
+        lambda group: dist.all_reduce(tensor, group=group),
+        lambda group: dist.all_reduce(tensor, dist.ReduceOp.MAX, group),
+        lambda group: dist.reduce(tensor, 0, group=group),
+        lambda group: dist.broadcast(tensor, 0, group),
+        lambda group: dist.all_gather(rows(), tensor, group),
+        lambda group: dist.all_gather_into_tensor(whole.flatten(), tensor, group),
+        lambda group: dist.all_gather_into_tensor(whole, flat, group),
+        lambda group: dist.gather(tensor, at_root(), 0, group),
+        lambda group: dist.scatter(tensor, at_root(), 0, group),
+        lambda group: dist.reduce_scatter(tensor, rows(), group=group),
+        lambda group: dist.reduce_scatter_tensor(flat, whole, group=group),
+        lambda group: dist.all_to_all(rows(), rows(), group),
+        lambda group: dist.all_to_all_single(whole.clone(), whole, group=group),
+    ]
+
+
+def different_shapes(rank):
+    """Rank 2 is alone on its machine."""
+    errors = [
+        error_of(call, dist.new_group())
+        for call in collectives_with(torch.ones((3, 2) if rank == 2 else (2, 3)))
+    ]
+    assert all("[3, 2]" in error or "another shape" in error for error in errors), errors
+    for shapes in ([(6,), (2, 3), (3, 2)], [(2, 3), (3, 2), (6,)]):
+        errors.append(error_of(dist.broadcast, torch.ones(shapes[rank]), 0, dist.new_group()))
+    if rank == 0:
+        dist.send(torch.ones(2, 3), 2)
+    if rank == 2:
+        assert "another shape than [3, 2]" in error_of(dist.recv, torch.ones(3, 2), 0)
+    dist.barrier()
+    return errors[0], errors[-2]
+
+
+def test_equal_sizes_with_different_shapes_are_refused(far, name):
+    begin = "the ranks make different calls in collective 1: "
+    broadcast = "broadcast(float32[6], root 0)"
+    assert ranks.run(different_shapes, [2, 1], far.where, name) == 3 * [
+        (
+            f"{begin}all_reduce(float32[2, 3], SUM) by rank 0 on host0, rank 1 on host0; "
+            "all_reduce(float32[3, 2], SUM) by rank 2 on host1",
+            f"{begin}{broadcast} by rank 0 on host0; {broadcast} with the shape [2, 3] by rank 1 "
+            f"on host0; {broadcast} with the shape [3, 2] by rank 2 on host1",
+        )
+    ]
+
+
+def fitting_shapes(rank):
+    for call in collectives_with(torch.ones([(2, 3), (2, 1, 3), (2, 3, 1)][rank])):
+        call(None)
+    dist.all_reduce(one := torch.ones([(), (1,), (1, 1)][rank]))
+    assert one.item() == 3
+    for shapes in ([(6,), (2, 3), (2, 3)], [(2, 3), (6,), (6, 1)]):
+        dist.broadcast(tensor := (torch.arange(6.0) + rank).view(shapes[rank]), 0)
+        assert tensor.flatten().tolist() == list(range(6))
+    whole = torch.zeros([(18,), (6, 3), (3, 2, 3)][rank])
+    dist.all_gather_into_tensor(whole, torch.arange(6.0).view(2, 3) + 6 * rank)
+    assert whole.flatten().tolist() == list(range(18))
+    dist.reduce_scatter_tensor(part := torch.zeros(2, 3), whole)
+    assert part.flatten().tolist() == [3 * (6 * rank + i) for i in range(6)]
+    matrix = torch.zeros(2, 3)
+    dist.all_gather(list(matrix.T), torch.full((2,), rank + 0.0))
+    assert matrix.tolist() == [[0, 1, 2]] * 2
+    dist.all_gather(list(matrix.T), matrix[:, rank].neg_())
+    assert matrix.tolist() == [[0, -1, -2]] * 2
+    dist.all_gather([torch.zeros(0)] * 3, torch.zeros(0))
+
+
+def tensors_that_do_not_fit(rank):
+    own, line = torch.ones(2, 3), torch.zeros(12)
+    turned = [torch.ones(3, 2) for _ in range(3)]
+    for call, *arguments in [
+        (dist.all_gather, turned, own),
+        (dist.all_gather_into_tensor, torch.zeros(2, 9), own),
+        (dist.all_gather_into_tensor, torch.zeros(9, 2), own),
+        (dist.reduce_scatter_tensor, own, torch.zeros(3, 3, 2)),
+        (dist.reduce_scatter, own, turned),
+        (dist.gather, own, turned, rank),
+        (dist.scatter, own, turned, rank),
+    ]:
+        with pytest.raises(ValueError, match=r"does not fit .* of the shape \[2, 3\]"):
+            call(*arguments)
+    for outputs in (
+        [line[:2]] * 3,
+        [line[:2], line[4:6], line[:2]],
+        [line[:2], line[1:3], line[6:8]],
+        [line[0:6:4], line[1:6:4], line[4:9:4]],
+    ):
+        for call, *arguments in [
+            (dist.all_gather, outputs, torch.ones(2)),
+            (dist.gather, torch.ones(2), outputs, rank),
+            (dist.all_to_all, outputs, list(torch.ones(3, 2))),
+        ]:
+            with pytest.raises(ValueError, match="two of its outputs share memory"):
+                call(*arguments)
+    fitting_shapes(rank)
+
+
+def test_only_tensors_that_do_not_fit_or_that_overlap_are_refused(far, name):
+    ranks.run(tensors_that_do_not_fit, [2, 1], far.where, name)
+
+
+def attach_late(folder, way, rank):
+    """Rank 0 attaches its callback to a pending future, and rank 1 to a complete one."""
+    first, small, large = (torch.tensor(value) for value in (0.0, 1.0, 100.0))
+    group = dist.new_group()
+    if rank == 1:
+        ranks.await_file(folder / way)
+    work = dist.all_reduce(first, group=None if way == "other group" else group, async_op=True)
+    future = work.get_future()
+    if way == "chain":
+        future = future.then(lambda _: None)
+    if rank == 1:
+        work.wait()
+    works = []
+
+    def callback(_):
+        works.append(dist.all_reduce(small, group=group, async_op=True))
+
+    if way == "other group":
+        future.then(callback)
+    works.append(dist.all_reduce(large, group=group, async_op=True))
+    if way != "other group":
+        getattr(future, "add_done_callback" if way == "add_done_callback" else "then")(callback)
+    (folder / way).touch()
+    work.wait()
+    try:
+        for other in works:
+            other.wait()
+    except dist.DistBackendError as error:
+        return str(error)
+    finally:
+        dist.destroy_process_group(group)
+    return small.item(), large.item()
+
+
+def late_callbacks(folder, rank):
+    ways = "then", "add_done_callback", "chain", "other group"
+    return [attach_late(folder, way, rank) for way in ways]
+
+
+def test_a_late_callback_gives_the_right_sum_or_an_error(far, name, tmp_path):
+    first, second = ranks.run(functools.partial(late_callbacks, tmp_path), [1, 1], far.where, name)
+    assert first[:3] == second[:3] == [(2, 200)] * 3
+    assert "has overtaken it" in first[3] and "rank 0 on host0 has ended" in second[3]
 
 
 def fewer_steps(early, rank):

@@ -29,6 +29,9 @@ def use(group):
     dist.all_reduce(total := torch.ones(2, device=DEVICE), group=group)
     dist.all_gather_object(objects := [None] * size, "object", group)
     assert total.tolist() == [size] * 2 and objects == ["object"] * size
+    if "cpu:gradfold" in dist.get_backend_config(group):
+        dist.all_reduce((matrix := torch.ones(2, 2))[:, 0], group=group)
+        assert matrix.tolist() == [[size, 1]] * 2
     with dist._coalescing_manager(group, total.device):
         dist.broadcast(total, group=group, group_src=0)
     return group._get_backend(total.device).name().rstrip("2")

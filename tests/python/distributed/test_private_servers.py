@@ -21,6 +21,7 @@ from test_mismatched_ranks import error_of
 import gradfold
 from gradfold._torch_utils import internals
 from gradfold._util import failing
+from gradfold.distributed import _backend
 
 
 def children():
@@ -172,10 +173,11 @@ def test_a_death_outside_of_a_subgroup_hides_no_later_one_inside(tmp_path):
     assert "rank 1 on host1 has died" in errors[0]
 
 
-def leave_in_three_ways(folder, rank):
+def leave_in_four_ways(folder, rank):
+    """Only rank 4 does not destroy its group. It runs the function that ends a script."""
     if rank == 0:
-        await_deaths(3)
-        return
+        await_deaths(4)
+        return error_of(dist.barrier)
     if rank > 1:
         ranks.await_file(folder / str(rank - 1))
     with contextlib.suppress(SystemExit, ValueError):
@@ -183,14 +185,16 @@ def leave_in_three_ways(folder, rank):
             if rank == 1:
                 sys.last_value = ValueError("an earlier error in a notebook")
             else:
-                raise SystemExit(0) if rank == 2 else ValueError()
+                raise SystemExit(1) if rank == 2 else ValueError()
         finally:
-            dist.destroy_process_group()
+            _backend._shutdown_all() if rank == 4 else dist.destroy_process_group()
     (folder / str(rank)).touch()
+    return None
 
 
-def test_only_a_rank_that_leaves_by_an_error_is_dead(tmp_path):
-    ranks.run(functools.partial(leave_in_three_ways, tmp_path), [4], None)
+def test_a_rank_that_has_destroyed_its_group_is_not_dead(tmp_path):
+    errors = ranks.run(functools.partial(leave_in_four_ways, tmp_path), [5], None)
+    assert "rank 4 on host0 has died" in errors[0]
 
 
 @pytest.mark.parametrize("options, expected", [([], "True"), (["-i"], "False")])

@@ -70,7 +70,7 @@ def fsdp2(shape=(WORLD_SIZE,), names=None):
 
 
 def hsdp():
-    """The groups within a machine use gloo, which must not read its keys of the first attempt."""
+    """The groups within a machine must not read their keys of the first attempt."""
     return fsdp2((2, WORLD_SIZE // 2), ("replicate", "shard"))
 
 

@@ -25,10 +25,10 @@ def backends(rank):
     return [group._get_backend(torch.device("cpu")).name() for group in groups]
 
 
-def test_gloo_serves_the_groups_of_one_machine(far, name):
+def test_gradfold_serves_the_cpu_in_the_groups_of_one_machine(far, name):
     assert ranks.run(backends, [2, 1], far.where, name) == [
-        ["gradfold", "gloo"],
-        ["gradfold", "gloo"],
+        ["gradfold", "gradfold"],
+        ["gradfold", "gradfold"],
         ["gradfold"],
     ]
 

@@ -70,6 +70,7 @@ class Call(NamedTuple):
 
     description: str
     timeout: float | None = None
+    shape: str | None = None
 
     def to_struct(self) -> Struct:
         return Struct(
@@ -77,6 +78,7 @@ class Call(NamedTuple):
             size=ffi.sizeof("gf_call"),
             description=self.description.encode(),
             timeout_ms=milliseconds(self.timeout),
+            shape=self.shape.encode() if self.shape else None,
         )
 
 

@@ -24,8 +24,8 @@ from gradfold._torch_utils.devices import RECORDING, check_device
 from gradfold._torch_utils.interrupt import interrupt
 from gradfold._util import env
 from gradfold._util.failing import is_failing
+from gradfold.distributed import _callbacks, _private_servers, _shapes
 from gradfold.distributed import _collectives as collectives
-from gradfold.distributed import _private_servers
 from gradfold.distributed._bootstrap import GroupKind, Topology, rendezvous
 from gradfold.distributed._collectives import Operation, Tensors
 from gradfold.distributed._comm_hook import watch_ddp, why_nothing_is_compressed
@@ -58,6 +58,7 @@ def create(options: compat.BackendOptions) -> "Backend":
     if chosen_compression() != "none":
         watch_ddp()
     _watch_fsdp2()
+    _callbacks.install()
     if multiprocessing.parent_process():  # a rank that multiprocessing has forked skips atexit
         multiprocessing.util.Finalize(None, _shutdown_all, exitpriority=0)
     world = _topology_of_world() if kind is GroupKind.SUBGROUP else None
@@ -76,7 +77,8 @@ def _topology_of_world() -> Topology | None:
 @functools.cache  # once
 def _watch_fsdp2() -> None:
     def has_backend(group: dist.ProcessGroup) -> bool:
-        return isinstance(internals.backend_of(group), Backend)
+        backend = internals.backend_of(group)
+        return isinstance(backend, Backend) and not backend.is_local_subgroup
 
     after_import(
         internals.FSDP_GROUP_MODULE,
@@ -91,7 +93,7 @@ def _shutdown_all() -> None:
     for backend in backends:
         backend.begin_shutdown()
     for backend in reversed(backends):
-        backend.shutdown()
+        backend.end(has_died=is_failing())
     if not is_failing():
         _private_servers.wait_for_other_machines()
 
@@ -114,7 +116,8 @@ def _has_tensor_factor(argument: object) -> bool:
 
 
 def _check(name: str, tensors: Tensors, count: int, like: torch.Tensor, times: int = 1) -> None:
-    """There must be `count` tensors, each with the dtype of `like` and `times` its elements."""
+    """There must be `count` tensors, each with the dtype of `like` and `times` its elements,
+    in a shape that fits. With `times` 0, any size is allowed."""
     if len(tensors) != count:
         raise ValueError(f"cannot start {name}: it needs {count} tensors, not {len(tensors)}")
     for tensor in tensors:
@@ -124,6 +127,8 @@ def _check(name: str, tensors: Tensors, count: int, like: torch.Tensor, times: i
                 f"{tensor.dtype}, but needs {times * like.numel() or 'any'} of "
                 f"{like.dtype}"
             )
+    if times:
+        _shapes.check_fit(name, tensors, like, times)
 
 
 def _only(tensors: Sequence[T]) -> T:
@@ -144,6 +149,12 @@ class Backend(compat.Backend):
         self.models = itertools.count(1)  # numbers for those that get a hook
         self._size = len(topology.ranks)
         self.kind, self._owns_servers = kind, owns_servers
+        # A part of the world within one machine, whose accelerators may use another backend.
+        self.is_local_subgroup = (
+            not owns_servers
+            and self._size < dist.get_world_size()
+            and len(set(topology.machines)) == 1
+        )
         self._group = Group(topology, seconds, is_shown=kind is GroupKind.DEFAULT)
         self._queue = WorkQueue(self._leave)
         self._p2p = PointToPoint(self._group)
@@ -179,6 +190,10 @@ class Backend(compat.Backend):
         self._group.leave()
 
     def shutdown(self) -> None:
+        self.end(has_died=False)
+
+    def end(self, has_died: bool) -> None:
+        """has_died: an exception has ended the script, which has not destroyed the group"""
         if self in _open_backends and self.process == os.getpid():
             _open_backends.remove(self)
             self.begin_shutdown()
@@ -186,7 +201,7 @@ class Backend(compat.Backend):
             if self.kind is GroupKind.DEFAULT:
                 self._end_job()
             if self.topology.servers and self._owns_servers:
-                self.topology.servers.close()
+                self.topology.servers.close(has_died)
 
     def _end_job(self) -> None:
         if not self.topology.servers:
@@ -305,6 +320,7 @@ class Backend(compat.Backend):
         operation = _operation(options, outputs)
         for output, tensor in zip(outputs, inputs):
             _check("reduce_scatter", [tensor], 1, output, times=self._size)
+        _shapes.check_separate("reduce_scatter", outputs)
         return self._start(
             "reduce_scatter",
             inputs,
@@ -341,10 +357,12 @@ class Backend(compat.Backend):
         for column, tensor in zip(columns, inputs):
             _check("all_gather", column, self._size, tensor, times=0)
             _check("all_gather", [column[self._group.me]], 1, tensor)
+        written = [tensor for row in outputs for tensor in row]
+        _shapes.check_separate("all_gather", written)
         return self._start(
             "all_gather",
             inputs,
-            [tensor for row in outputs for tensor in row],
+            written,
             options,
             collectives.all_gather,
             *zip(columns, inputs),
@@ -360,6 +378,7 @@ class Backend(compat.Backend):
     ) -> Work:
         for output, tensor in zip(outputs, inputs):
             _check("all_gather", [output], 1, tensor, times=self._size)
+        _shapes.check_separate("all_gather", outputs)
         return self._start(
             "all_gather",
             inputs,
@@ -375,6 +394,7 @@ class Backend(compat.Backend):
         tensor, root = _only(inputs), self._root(options)
         rows = _only(outputs) if root == self._group.me else []
         _check("gather", rows, self._size if root == self._group.me else 0, tensor)
+        _shapes.check_separate("gather", rows)
         return self._start(
             "gather", inputs, rows, options, collectives.gather, (rows, tensor, root)
         )
@@ -400,6 +420,7 @@ class Backend(compat.Backend):
     def alltoall(self, outputs: Tensors, inputs: Tensors, options: object) -> Work:
         for tensors in (outputs, inputs):
             _check("all_to_all", tensors, self._size, inputs[0], times=0)
+        _shapes.check_separate("all_to_all", outputs)
         return self._start(
             "all_to_all", inputs, outputs, options, collectives.all_to_all, (outputs, inputs)
         )

@@ -289,7 +289,7 @@ def _start_private_servers(exchange: _Exchange, topology: Topology) -> PrivateSe
             for rank in range(len(topology.ranks)):
                 exchange.get("done", rank)
     except BaseException:
-        servers.close()
+        servers.close(has_died=True)
         raise
     return servers
 

@@ -17,7 +17,7 @@ import xxhash
 from gradfold._client.communicator import ALL_RANKS, Reduction
 from gradfold._torch_utils import streams
 from gradfold._torch_utils.memory import memory_of
-from gradfold.distributed import _arithmetic
+from gradfold.distributed import _arithmetic, _shapes
 from gradfold.distributed._compression import Bucket
 from gradfold.distributed._group import Group
 from gradfold.distributed._pieces import Finish, Part, transfer
@@ -99,9 +99,17 @@ def _writing(wait: Finish, results: Iterable[tuple[torch.Tensor, torch.Tensor]])
     return finish
 
 
-def _call(name: str, tensors: Tensors, *details: object) -> str:
-    """The text of a call, such as "all_reduce(float32[8], SUM)"."""
-    texts = [f"{str(tensor.dtype)[6:]}[{tensor.numel()}]" for tensor in tensors]
+def _call(name: str, tensors: Tensors, *details: object, shape: _shapes.Shape | None = None) -> str:
+    """The text of a call, such as "all_reduce(float32[2, 4], SUM)". All ranks must have the same.
+
+    Args:
+        shape: Replaces the shapes of the tensors.
+    """
+    shapes = [_shapes.of(tensor) if shape is None else shape for tensor in tensors]
+    texts = [
+        f"{str(tensor.dtype)[6:]}{sizes or [tensor.numel()]}"
+        for tensor, sizes in zip(tensors, shapes)
+    ]
     if len(texts) > 1 and len(set(texts)) == 1:
         texts = [f"{len(texts)} x {texts[0]}"]
     return f"{name}({', '.join([*texts, *map(str, details)])})"
@@ -226,7 +234,9 @@ def reduce_scatter_single(
     group: Group, output: torch.Tensor, tensor: torch.Tensor, operation: Operation
 ) -> Finish:
     rows = flat(tensor).view(len(group.all), output.numel()).unbind()
-    return reduce_scatter(group, output, rows, operation)
+    shape = _shapes.of(output) or _shapes.of_part(tensor, len(rows))
+    call = _call("reduce_scatter", rows, operation.name, shape=shape)
+    return _reduce(group, call, operation, rows, group.all, output)
 
 
 def _all_reduce_sparse(group: Group, tensor: torch.Tensor, operation: Operation) -> None:
@@ -291,8 +301,12 @@ def barrier(group: Group, seconds: float | None) -> None:
 
 def broadcast(group: Group, tensor: torch.Tensor, root: int) -> Finish:
     """A large tensor is compared first, because DDP broadcasts frozen weights with the others.
-    This function waits for that comparison."""
-    call, data = _call("broadcast", [tensor], _root(group, root)), flat(tensor).view(torch.uint8)
+    This function waits for that comparison.
+
+    PyTorch asks only for equal numbers of elements here, so a flat tensor fits any shape."""
+    call = _call("broadcast", [tensor], _root(group, root), shape=[])
+    shape = str(_shapes.of(tensor)) if _shapes.of(tensor) else None
+    data = flat(tensor).view(torch.uint8)
     chunks = torch.split(data, COMPARED_BYTES)
     differs = [[rank != root for rank in group.all]] * len(chunks)
     if len(chunks) > 1:
@@ -312,7 +326,7 @@ def broadcast(group: Group, tensor: torch.Tensor, root: int) -> Finish:
     ]
     count = streams.BUFFER_BYTES // COMPARED_BYTES  # the parts of one piece
     starts = range(0, max(len(parts), 1), count)
-    waits = [transfer(group, call, parts[start : start + count]) for start in starts]
+    waits = [transfer(group, call, parts[start : start + count], shape=shape) for start in starts]
 
     def finish() -> None:
         for wait in waits:
@@ -337,7 +351,8 @@ def all_gather_single(group: Group, output: torch.Tensor, tensor: torch.Tensor) 
     is_in_place = own.data_ptr() == output.data_ptr() + group.me * own.nbytes
     whole = _landing(output, [] if is_in_place else [own])
     rows = whole.view(size, own.numel()).unbind()
-    wait = _gather_rows(group, _call("all_gather", [tensor] * size), rows, own)
+    shape = _shapes.of(tensor) or _shapes.of_part(output, size)
+    wait = _gather_rows(group, _call("all_gather", [tensor] * size, shape=shape), rows, own)
     return _writing(wait, [(output, whole)])
 
 
@@ -356,9 +371,12 @@ def scatter(group: Group, output: torch.Tensor, inputs: Tensors, root: int) -> F
 
 
 def all_to_all(group: Group, outputs: Tensors, inputs: Tensors) -> None:
-    """The ranks tell each other their sizes first."""
+    """The ranks tell each other their sizes and shapes first."""
     call, size = f"all_to_all({str(inputs[0].dtype)[6:]})", len(group.all)
-    table = _gather_numbers(group, call, [tensor.nbytes for tensor in (*inputs, *outputs)])
+    tensors = [*inputs, *outputs]
+    numbers = [*(tensor.nbytes for tensor in tensors), *map(_shapes.hash_of, tensors)]
+    table = _gather_numbers(group, call, numbers)
+    shapes = [row[len(tensors) :] for row in table]
     pairs = [(source, (source + shift) % size) for shift in group.all for source in group.all]
     for source, target in sorted(pairs):
         sent, expected = table[source][target], table[target][size + source]
@@ -366,6 +384,11 @@ def all_to_all(group: Group, outputs: Tensors, inputs: Tensors) -> None:
             raise Failure(
                 f"cannot finish {call}: {group.topology.describe(source)} sends {sent} "
                 f"bytes to {group.topology.describe(target)}, which expects {expected}"
+            )
+        if _shapes.conflict(shapes[source][target], shapes[target][size + source]):
+            raise Failure(
+                f"cannot finish {call}: {group.topology.describe(source)} sends a tensor to "
+                f"{group.topology.describe(target)}, which expects another shape"
             )
     sent_rows = [flat(tensor) for tensor in inputs]
     rows = [_landing(output, sent_rows) for output in outputs]

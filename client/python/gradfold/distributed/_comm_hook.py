@@ -69,9 +69,8 @@ class _Hook:
 
 
 def _needs_hook(ddp: DistributedDataParallel) -> bool:
-    return chosen_compression() != "none" and hasattr(
-        internals.backend_of(ddp.process_group), "average"
-    )
+    backend = internals.backend_of(ddp.process_group)
+    return chosen_compression() != "none" and backend is not None and not backend.is_local_subgroup
 
 
 def _add_hook(ddp: DistributedDataParallel) -> None:

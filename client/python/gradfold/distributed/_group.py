@@ -103,9 +103,15 @@ class Group:
         memory: object,
         kind: tuple[torch.dtype, Reduction] | None = None,
         seconds: float | None = None,
+        shape: str | None = None,
     ) -> "Pending":
-        """Moves bytes, or with `kind` reduces elements. seconds: a different timeout"""
-        arguments = self._next_call(call, seconds)
+        """Moves bytes, or with `kind` reduces elements.
+
+        Args:
+            seconds: A different timeout.
+            shape: Must be equal on all ranks that give one.
+        """
+        arguments = self._next_call(call, seconds)._replace(shape=shape)
         names = (_arithmetic.name_of(kind[0]), kind[1]) if kind else None
         return Pending(
             self, call, self._communicator.exchange_at(segments, names, memory, arguments)

@@ -1,7 +1,7 @@
 """send() and recv().
 
 1. Each pair of a sender and a receiver has a route, which is a group of two. A message is two
-   broadcasts: its tag and its size, and then its bytes.
+   broadcasts: its tag, size and shape, and then its bytes.
 2. The receiver has a thread for each route. The thread takes messages while any recv() waits that
    could be for its sender.
 3. A message with a different tag is kept for a later recv().
@@ -15,6 +15,7 @@ from typing import NamedTuple
 import torch
 
 from gradfold._client.communicator import Segment
+from gradfold.distributed import _shapes
 from gradfold.distributed._collectives import flat_on_host, host_empty, write
 from gradfold.distributed._group import Group
 from gradfold.distributed._watchdog import Failure, Wait
@@ -55,6 +56,13 @@ class _PendingRecv(NamedTuple):
     work: Work
 
 
+class _Message(NamedTuple):
+    source: int
+    tag: int
+    shape_hash: int
+    data: torch.Tensor
+
+
 class PointToPoint:
     def __init__(self, group: Group):
         self._group = group
@@ -63,23 +71,27 @@ class PointToPoint:
         self._senders: dict[int, tuple[_Route, WorkQueue]] = {}
         self._receivers: dict[int, threading.Thread] = {}
         self._pending: list[_PendingRecv] = []
-        self._unmatched: list[tuple[int, int, torch.Tensor]] = []  # source, tag and bytes
+        self._unmatched: list[_Message] = []
         self._errors: dict[int, Exception] = {}  # why no more messages come from a source
 
     def send(self, work: Work, tensor: torch.Tensor, target: int, tag: int) -> Work:
-        group = self._group
+        group, shape_hash = self._group, _shapes.hash_of(tensor)
         with self._changed:
             if target not in self._senders and target != group.me:
                 route = _Route(group, group.me, target, group.stop)
                 self._senders[target] = route, WorkQueue(route.leave)
         if target == group.me:
-            work.run(lambda: self._arrive(target, tag, flat_on_host(tensor).clone()))
+            work.run(
+                lambda: self._arrive(
+                    _Message(target, tag, shape_hash, flat_on_host(tensor).clone())
+                )
+            )
             work.finish()
             return work
         route, queue = self._senders[target]
 
         def body() -> None:
-            route.transfer(torch.tensor([tag, tensor.nbytes], device="cpu"))
+            route.transfer(torch.tensor([tag, tensor.nbytes, shape_hash], device="cpu"))
             route.transfer(flat_on_host(tensor))
 
         work.is_compound = True
@@ -144,21 +156,21 @@ class PointToPoint:
                     )
                 if self._stop.is_set():
                     raise Failure("cannot finish recv(): its process group was destroyed")
-                header = host_empty(2, torch.int64)
+                header = host_empty(3, torch.int64)
                 route.transfer(header)
-                tag, size = header.tolist()
+                tag, size, shape_hash = header.tolist()
                 data = host_empty(size)
                 route.transfer(data)
-                self._arrive(source, tag, data)
+                self._arrive(_Message(source, tag, shape_hash, data))
         except Exception as error:
             with self._changed:
                 self._errors[source] = error
             self._deliver()
         route.leave()
 
-    def _arrive(self, source: int, tag: int, data: torch.Tensor) -> None:
+    def _arrive(self, message: _Message) -> None:
         with self._changed:
-            self._unmatched.append((source, tag, data))
+            self._unmatched.append(message)
         self._deliver()
 
     def _deliver(self) -> None:
@@ -169,13 +181,14 @@ class PointToPoint:
             for recv in pending:
                 matches = [
                     i
-                    for i, (source, tag, _) in enumerate(self._unmatched)
-                    if tag == recv.tag and recv.source in (source, None)
+                    for i, message in enumerate(self._unmatched)
+                    if message.tag == recv.tag and recv.source in (message.source, None)
                 ]
                 sources = self._sources(recv.source)
                 if matches:
-                    recv.work.source, _, data = self._unmatched.pop(matches[0])
-                    recv.work.run(functools.partial(self._fill, recv, data))
+                    message = self._unmatched.pop(matches[0])
+                    recv.work.source = message.source
+                    recv.work.run(functools.partial(self._fill, recv, message))
                 elif sources and sources <= self._errors.keys():
                     recv.work.error = self._errors[min(sources)]
                 else:
@@ -185,12 +198,16 @@ class PointToPoint:
         for work in ended:
             work.finish()
 
-    def _fill(self, recv: _PendingRecv, data: torch.Tensor) -> None:
-        if data.nbytes != recv.tensor.nbytes:
-            describe = self._group.topology.describe
-            raise Failure(
-                f"{describe(self._group.me)} cannot finish recv({recv.tensor.nbytes} "
-                f"bytes, tag {recv.tag}): {describe(recv.work.source)} has sent "
-                f"{data.nbytes} bytes"
-            )
-        write(recv.tensor, data)
+    def _fill(self, recv: _PendingRecv, message: _Message) -> None:
+        if message.data.nbytes != recv.tensor.nbytes:
+            sent = f"{message.data.nbytes} bytes"
+        elif _shapes.conflict(message.shape_hash, _shapes.hash_of(recv.tensor)):
+            sent = f"another shape than {list(recv.tensor.shape)}"
+        else:
+            write(recv.tensor, message.data)
+            return
+        describe = self._group.topology.describe
+        raise Failure(
+            f"{describe(self._group.me)} cannot finish recv({recv.tensor.nbytes} "
+            f"bytes, tag {recv.tag}): {describe(message.source)} has sent {sent}"
+        )

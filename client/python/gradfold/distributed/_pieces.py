@@ -170,6 +170,7 @@ def transfer(
     parts: Sequence[Part],
     kind: tuple[torch.dtype, Reduction] | None = None,
     bucket: Bucket | None = None,
+    shape: str | None = None,
 ) -> Finish:
     """Submits a collective. Returns a function that waits until the outputs are written.
 
@@ -180,6 +181,7 @@ def transfer(
         call: Names the collective in messages, and must be equal on all ranks.
         kind: Reduces elements of this dtype. By default, the parts are bytes that move.
         bucket: The only part is averaged in place, and travels compressed.
+        shape: Must be equal on all ranks that give one.
     """
     sizes = [part.size_bytes for part in parts]
     count = count_pieces(sizes)
@@ -214,7 +216,7 @@ def transfer(
                 call, bucket.of_piece(index), piece.segments[0], kind[0], memory
             )
         else:
-            pending = group.exchange(call, piece.segments, memory, kind)
+            pending = group.exchange(call, piece.segments, memory, kind, shape=shape)
         piece.expect(pending)
         pieces.append(piece)
 

@@ -24,7 +24,6 @@ from typing import NamedTuple
 from gradfold import errors
 from gradfold._client.client import Client, narrow
 from gradfold._util import addresses, env, programs
-from gradfold._util.failing import is_failing
 
 _INTERFACES = "GLOO_SOCKET_IFNAME"
 _RUNNING, _LEFT = b"R", b"L"  # the states of a rank in server/private.h
@@ -144,16 +143,16 @@ class PrivateServers:
         if dead_server:
             return (
                 f"the server on {dead_server.host} ({dead_server.client.address}) has ended. It "
-                "was killed, or all ranks of that machine have died"
+                "was killed, or all ranks of that machine have ended"
             )
         return None
 
-    def close(self) -> None:
-        """Leaves the servers. Does not wait for other ranks."""
+    def close(self, has_died: bool) -> None:
+        """Leaves the servers, without waiting. has_died: they report this rank as dead"""
         while self.of_machine:
             self.of_machine.popitem()[1].client.close()
         if self._ranks_file is not None:
-            if not is_failing():  # a rank that ends by an exception is reported as dead
+            if not has_died:
                 os.pwrite(self._ranks_file, _LEFT, self._rank)
             os.close(self._ranks_file)
             self._ranks_file = None

@@ -1,8 +1,9 @@
-"""Hands a subgroup to PyTorch's own backends if all its ranks are on one machine.
+"""Hands the accelerators of a subgroup to PyTorch's own backend if its ranks are on one machine.
 
 Tensor parallelism and HSDP exchange much data in such groups. NCCL moves it directly from GPU to
-GPU, whereas gradfold would copy it through the host. The sums of these groups therefore come from
-NCCL or gloo, and are not exact. dist.get_backend() still returns the name that the script chose.
+GPU, whereas gradfold would copy it through the host. Those sums are therefore not exact. Tensors of
+the CPU stay with gradfold, because gloo ignores their strides. dist.get_backend() still returns the
+name that the script chose.
 """
 
 import functools
@@ -28,15 +29,17 @@ def _choose(backend: str, ranks: list[int]) -> tuple[str, str] | None:
     world = getattr(internals.backend_of(dist.group.WORLD), "topology", None)
     if world is None or len({world.machines[rank] for rank in ranks}) > 1:
         return None
+    backends = _with_native_accelerator(backend.lower(), names)
     # After a restart, torchrun's store still has the addresses of dead ranks. A prefix hides them.
-    return _native_backends(names), world.name
+    return backends, world.name
 
 
-def _native_backends(names: list[str]) -> str:
-    """Returns gloo for the CPU, and for an accelerator the script's choice or the usual one."""
+def _with_native_accelerator(backend: str, names: list[str]) -> str:
+    """Gives the accelerator the script's other backend, or else the usual one."""
     device = torch.accelerator.current_accelerator(check_available=True)
     if device is None:
-        return "gloo"
+        return backend
     usual = dist.Backend.default_device_backend_map.get(device.type, "gloo")
     chosen = [name for name in (*names, usual) if name not in ("gloo", "gradfold")]
-    return f"cpu:gloo,{device.type}:{chosen[0]}" if chosen else "gloo"
+    for_cpu = "gloo" if "cpu:gloo" in backend.split(",") else "gradfold"
+    return f"cpu:{for_cpu},{device.type}:{chosen[0]}" if chosen else backend

@@ -7,8 +7,9 @@ link busy. But a call starts only after the end of each earlier call that:
 - consists of several collectives, or
 - has a future already, because a callback may make collectives, or write any tensor.
 
-A callback's collectives follow the calls that were made before its future. So all ranks have the
-same order, whether the callback runs at once or later.
+A callback's collectives follow the calls that were made before it was attached. So all ranks have
+the same order, whether the callback runs at once or later. If a later call has overtaken them,
+which can happen with a future of another group or with several callbacks, the group fails.
 
 With tensors of a device:
 1. A call notes the work that the caller's stream has. The start waits for this work.
@@ -35,6 +36,7 @@ import torch
 
 from gradfold._torch_utils import compat, internals
 from gradfold._torch_utils.streams import QueuedWork, has_streams, side_streams
+from gradfold.distributed import _callbacks
 from gradfold.distributed._watchdog import TICK, Failure
 
 T = TypeVar("T")
@@ -44,10 +46,8 @@ _Span = tuple[float, float]  # the first address of a tensor, and the address af
 
 _STARTED_MAX = 32  # calls that overlap
 
-_numbers = itertools.count(1)  # tell the order in which calls and their futures were made
 
-
-def _span_of(tensor: torch.Tensor) -> _Span:
+def span_of(tensor: torch.Tensor) -> _Span:
     """A tensor whose addresses are unknown counts as all memory."""
     if type(tensor) not in (torch.Tensor, torch.nn.Parameter) or tensor.layout != torch.strided:
         return 0, math.inf
@@ -76,7 +76,7 @@ class Work(compat.Work):
     Attributes:
         is_compound: The start itself waits for collectives, so the script must not run it.
         is_bucket: The call reduces gradients of DDP. The callbacks of its future make no calls.
-        number: Rises with each call and each future.
+        number: Rises with each call, each future and each callback.
         future_number: The number of the future, or 0 if there is none.
     """
 
@@ -87,7 +87,7 @@ class Work(compat.Work):
         self.tick: Callable[[], None] = lambda: None  # called again and again during wait()
         self.give_up: Callable[[Failure], bool] = lambda error: False  # True: the call will end
         self.is_compound = self.is_bucket = False
-        self.number, self.future_number = next(_numbers), 0
+        self.number, self.future_number = next(_callbacks.numbers), 0
         self._inputs, self._outputs = list(inputs), list(outputs)
         self._done = threading.Event()
         self._finisher: int | None = None  # the thread that runs the callbacks of the future
@@ -110,11 +110,11 @@ class Work(compat.Work):
 
     @functools.cached_property
     def _written(self) -> list[_Span]:
-        return [_span_of(tensor) for tensor in self._outputs]
+        return [span_of(tensor) for tensor in self._outputs]
 
     @functools.cached_property
     def _used(self) -> list[_Span]:
-        return list({*self._written, *map(_span_of, self._inputs)})
+        return list({*self._written, *map(span_of, self._inputs)})
 
     def run(self, body: Callable[[], T], is_first: bool = True) -> T | None:
         """Notes an exception as the error of the call."""
@@ -138,7 +138,7 @@ class Work(compat.Work):
         """Is made only on demand, because a future calls record_stream() for its tensors."""
         with self._lock:
             if self._future is None:
-                self.future_number = next(_numbers)
+                self.future_number = next(_callbacks.numbers)
                 self._inner = torch.futures.Future(devices=list(self.devices))
                 # C++ takes set_exception() for a result. Only an exception in then() is an error.
                 future = self._inner.then(lambda inner: inner.value())
@@ -163,7 +163,8 @@ class Work(compat.Work):
             has_future = self._future is not None
         if has_future:
             try:
-                self._complete_future()
+                with _callbacks.completing(self.future_number):
+                    self._complete_future()
             except Exception as error:
                 _end_process(self.error or error)
         self._done.set()
@@ -227,7 +228,7 @@ class _Entry:
         self.start: Start | None = start  # None once a thread has taken it
         self.is_started = False
         self.follows = 0  # the number of the newest call that must end before this one starts
-        self.has_calling_callback = False  # a callback of the future has made a collective
+        self.place = _callbacks.deferred_place() or work.number  # in the order of the script
         self.finish: Callable[[], None] | None = None
 
 
@@ -248,6 +249,7 @@ class WorkQueue:
         self._entries = collections.deque[_Entry]()
         self._error: Exception | None = None
         self._is_closed = False
+        self._last_started_place = 0
         self._starter: threading.Thread | None = None
         self._finisher = threading.Thread(target=self._keep_finishing, name="gradfold", daemon=True)
         self._finisher.start()
@@ -260,8 +262,10 @@ class WorkQueue:
         # A callback may wait for the call.
         is_callback = threading.current_thread() is self._finisher
         is_simple = is_synchronous and not (work.devices or work.is_compound)
+        if entry.place != work.number:
+            self._check_place(entry, is_callback)
         if is_callback:
-            self._run_calls_before_callback()
+            self._run_calls_before(entry.place)
         if is_callback or (is_simple and not self._entries and not internals.is_profiling()):
             self._start(entry, start)
             self._finish(entry)
@@ -345,22 +349,32 @@ class WorkQueue:
             with self._changed:
                 self._changed.notify_all()
 
-    def _run_calls_before_callback(self) -> None:
-        """Runs the calls that are older than the future whose callback makes a collective."""
+    def _check_place(self, entry: _Entry, is_before_queue: bool) -> None:
+        """Fails the group if the call of a callback comes too late for its place. A rank on which
+        the callback has run at once would otherwise add this tensor to another one."""
+        with self._changed:
+            queued = [] if is_before_queue else [other.place for other in self._entries]
+            if entry.place < max([self._last_started_place, *queued]):
+                self._error = self._error or Failure(
+                    "cannot start a collective in the callback of a future: a later call of its "
+                    "group has overtaken it, so the ranks may differ in their order. Wait for the "
+                    "result of then() before the next collective or callback of that group"
+                )
+
+    def _run_calls_before(self, place: int) -> None:
+        """Runs the calls that are older than the callback that makes a collective."""
         with self._changed:
             if not (self._entries and self._entries[0].is_started):  # a compound call is running
                 return
-            oldest, *others = self._entries
-        if oldest.has_calling_callback:
-            return
-        oldest.has_calling_callback = True
+            _, *others = self._entries
         for entry in others:
-            if entry.work.number > oldest.work.future_number:
+            if entry.place > place:
                 break
             self._ensure_started(entry)
             self._write_outputs(entry)
 
     def _start(self, entry: _Entry, start: Start) -> None:
+        self._last_started_place = max(self._last_started_place, entry.place)
         entry.work.error = self._error
         if not self._error:
             entry.finish = entry.work.run(start)
