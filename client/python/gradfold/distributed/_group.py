@@ -145,7 +145,8 @@ class Group:
             except errors.Pending:
                 self._watch(collective, call, is_quiet)
         except errors.Error as error:
-            if not self.stop.is_set():
+            # Different calls are the cause, even if a rank has already died of that error.
+            if not (self.stop.is_set() or isinstance(error, errors.Conflict)):
                 self._check_alive(call)
             if not (self.stop.is_set() or is_quiet):
                 with _best_effort():
