@@ -10,7 +10,7 @@
 /* The signature by which ranks detect mismatched collectives. It is kept in shared memory. */
 struct signature {
     int64_t hash; /* hash of all arguments; 40 bits, so that a sum of all workers cannot overflow */
-    /* Hash of the shape, or 0 for any shape; up to 2^25, so that a sum of squares cannot overflow. */
+    /* Hash of the shape, or 0 for any. At most 2^25, so that a sum of squares fits. */
     int64_t shape;
     char description[DESCRIPTION_BYTES];
 };
