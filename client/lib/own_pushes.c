@@ -87,6 +87,7 @@ static gf_code name_earlier_pushes(gf_op *op, gf_error *error)
     uint64_t *sequences = malloc(n * sizeof *sequences), *next = sequences;
     if (sequences == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a push");
+    /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc): the entries that were freed have left the list */
     list_each (entry, &op->client->earlier_pushes) {
         const struct earlier_push *push = list_entry(entry, struct earlier_push, entry);
         if (precedes(push, op->push))

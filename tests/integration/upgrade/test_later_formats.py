@@ -1,7 +1,5 @@
-"""What a later release has stored is refused with the advice to upgrade, and stays as it is.
-
-Tests base/stored_format.c, _cli/stored_format.py.
-"""
+# Tests base/stored_format.c, _cli/stored_format.py.
+"""What a later release has stored is refused with the advice to upgrade, and stays as it is."""
 
 import json
 import os

@@ -76,6 +76,7 @@ MAY_SEE = {
         "base/checked.h",
         "base/command_line.h",
         "base/servers.h",
+        "base/stored_format.h",
         "base/utf8.h",
     },
     "client/collectives": {"collectives", "lib", "link", "proto", "base", "gradfold"},
