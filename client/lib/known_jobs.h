@@ -43,11 +43,18 @@ struct own_round {
     uint32_t worker;
 };
 
+/* Whether a push has got GF_CONFLICT, and whether the program has seen that error. */
+enum own_conflict {
+    CONFLICT_NONE,
+    CONFLICT_UNSEEN,
+    CONFLICT_SEEN
+};
+
 /* The last pushes of the program to a part: see lib/own_pushes.h. */
 struct own_rounds {
     struct own_round submitted; /* the last one that has not been refused */
     struct own_round standing;  /* the last one that has ended without a refusal */
-    bool has_conflict;          /* a push to the round of `submitted` has got GF_CONFLICT */
+    enum own_conflict conflict; /* in the round of `submitted` */
 };
 
 /* NULL: the handle does not know the part, or with `adds`, has no memory. Hold the lock. */

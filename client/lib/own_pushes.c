@@ -8,7 +8,8 @@
 #include "lib/push.h"
 #include "link/report.h"
 
-/* An asynchronous push that is not final. The handle and the operation each have a reference. */
+/* An asynchronous push that is not final, or any push that has got GF_CONFLICT. The handle and the
+ * operation each have a reference. */
 struct earlier_push {
     struct list entry; /* in client.earlier_pushes, until the push has counted or is seen */
     atomic_uint references;
@@ -16,6 +17,7 @@ struct earlier_push {
     uint64_t round;
     uint64_t sequence;
     uint32_t worker;
+    bool is_final;
     gf_error failure;           /* GF_OK: the push is in flight */
     struct job_address address; /* the texts lie behind this structure */
 };
@@ -58,6 +60,7 @@ static gf_code earlier_push_add(gf_op *op, gf_error *error)
     push->round = message->round;
     push->sequence = message->sequence;
     push->worker = message->worker;
+    push->is_final = message->final;
     report_ok(&push->failure);
     push->address = job_address_copy(address, (char *)(push + 1));
     list_append(&op->client->earlier_pushes, &push->entry);
@@ -68,20 +71,33 @@ static gf_code earlier_push_add(gf_op *op, gf_error *error)
 static bool precedes(const struct earlier_push *push, const struct request *final)
 {
     const Gradfold__V1__Push *message = push_message(final);
-    return push->round == message->round && push->worker == message->worker &&
+    return !push->is_final && push->round == message->round && push->worker == message->worker &&
            job_addresses_are_equal(push->address, address_of(final));
+}
+
+/* A pull after GF_CONFLICT makes the server count the push of a vanished worker. Only a program
+ * that has seen the error can decide that, because the push may be one of another run. */
+static void forget_seen_pushes(gf_client *client)
+{
+    list_each (entry, &client->earlier_pushes) {
+        struct earlier_push *push = list_entry(entry, struct earlier_push, entry);
+        const bool is_seen = atomic_load(&push->is_seen);
+        if (is_seen && push->failure.code == GF_CONFLICT) {
+            struct own_rounds *own = known_jobs_own_rounds(client, push->address, false);
+            if (own != NULL && own->submitted.round == push->round)
+                own->conflict = CONFLICT_SEEN;
+        }
+        if (is_seen || (push->is_final && atomic_load(&push->references) == 1))
+            earlier_push_forget(push);
+    }
 }
 
 static gf_code name_earlier_pushes(gf_op *op, gf_error *error)
 {
     size_t n = 0;
-    list_each (entry, &op->client->earlier_pushes) {
-        struct earlier_push *push = list_entry(entry, struct earlier_push, entry);
-        if (atomic_load(&push->is_seen))
-            earlier_push_forget(push);
-        else
-            n += precedes(push, op->push);
-    }
+    forget_seen_pushes(op->client);
+    list_each (entry, &op->client->earlier_pushes)
+        n += precedes(list_entry(entry, struct earlier_push, entry), op->push);
     if (n == 0)
         return GF_OK;
     uint64_t *sequences = malloc(n * sizeof *sequences), *next = sequences;
@@ -107,16 +123,19 @@ static void explain_refused_final(gf_client *client, struct request *final)
         const gf_error *failure = &push->failure;
         if (failure->code == GF_OK || !precedes(push, final))
             continue;
-        const bool is_refusal =
-            failure->code != GF_DEADLINE_EXCEEDED && failure->code != GF_CLIENT_CANCELLED;
+        /* These codes would say that the round has, or may have, a final push of the worker. */
+        const bool misleads = failure->code == GF_CONFLICT ||
+                              failure->code == GF_DEADLINE_EXCEEDED ||
+                              failure->code == GF_CLIENT_CANCELLED;
         if (!is_explained)
-            report(&final->outcome, is_refusal ? failure->code : GF_INVALID_ARGUMENT,
+            report(&final->outcome, misleads ? GF_INVALID_ARGUMENT : failure->code,
                    "cannot make worker %" PRIu32 " final in round %" PRIu64
-                   ": its earlier push with the sequence %" PRIu64 " has failed: %.380s",
+                   ": its earlier push with the sequence %" PRIu64 " has failed: %.300s. "
+                   "Handle that error, and repeat the final push",
                    push->worker, push->round, push->sequence, failure->message);
         is_explained = true;
         if (atomic_load(&push->references) == 1)
-            earlier_push_forget(push);
+            atomic_store(&push->is_seen, true);
     }
 }
 
@@ -129,7 +148,8 @@ static bool is_same_push(const struct own_round *own, const Gradfold__V1__Push *
 
 static void note_submitted(struct own_rounds *own, const Gradfold__V1__Push *message)
 {
-    own->has_conflict &= own->submitted.round == message->round;
+    if (own->submitted.round != message->round)
+        own->conflict = CONFLICT_NONE;
     own->submitted = (struct own_round){true, message->round, message->worker};
 }
 
@@ -139,7 +159,9 @@ static void note_ended(struct own_rounds *own, const Gradfold__V1__Push *message
 {
     const bool is_refused = code != GF_OK && code != GF_CONFLICT && code != GF_ALREADY_EXISTS &&
                             code != GF_DEADLINE_EXCEEDED && code != GF_CLIENT_CANCELLED;
-    own->has_conflict |= code == GF_CONFLICT && own->submitted.round == message->round;
+    const bool is_current = own->submitted.round == message->round;
+    if (code == GF_CONFLICT && is_current && own->conflict == CONFLICT_NONE)
+        own->conflict = CONFLICT_UNSEEN;
     if (!is_refused)
         own->standing = (struct own_round){true, message->round, message->worker};
     else if (is_same_push(&own->submitted, message))
@@ -174,7 +196,10 @@ static gf_code own_pushes_begin(gf_op *op, bool is_asynchronous, gf_error *error
         return code;
     const struct own_rounds *own = known_jobs_own_rounds(op->client, pull_address(op->pull), false);
     if (own != NULL && own->submitted.exists) {
-        pull_set_own_push(op->pull, own->submitted.round, own->submitted.worker, own->has_conflict);
+        if (own->conflict == CONFLICT_UNSEEN)
+            forget_seen_pushes(op->client);
+        pull_set_own_push(op->pull, own->submitted.round, own->submitted.worker,
+                          own->conflict == CONFLICT_SEEN);
         op->pull->link->owes_goodbye = true;
     }
     return GF_OK;
@@ -182,11 +207,13 @@ static gf_code own_pushes_begin(gf_op *op, bool is_asynchronous, gf_error *error
 
 static void own_pushes_end(gf_op *op)
 {
-    struct earlier_push *earlier = op->watched;
     const Gradfold__V1__Push *message = push_message(op->push);
     const gf_error *outcome = &op->push->outcome;
     if (!message->has_round)
         return;
+    if (op->watched == NULL && outcome->code == GF_CONFLICT)
+        earlier_push_add(op, &op->push->outcome); /* without memory, that is the outcome */
+    struct earlier_push *earlier = op->watched;
     if (earlier != NULL && outcome->code == GF_OK)
         earlier_push_forget(earlier);
     else if (earlier != NULL)

@@ -309,8 +309,9 @@ static enum code offer_plain_push(struct core *core, struct offer_check *check)
 
 /* -- A final push -- */
 
-/* A connection's pushes are decided in their order, so each earlier one has counted or has failed. */
-static enum code check_earlier_pushes(struct offer_check *check)
+/* A connection's pushes are decided in their order, so each earlier one has counted or has failed.
+ * A final push without tensors is equal in all runs, so it alone proves no repetition. */
+static enum code check_earlier_pushes(struct offer_check *check, bool is_repeated)
 {
     const struct push_offer *offer = check->event->offer;
     for (size_t i = 0; i < offer->n_after; i++) {
@@ -318,10 +319,12 @@ static enum code check_earlier_pushes(struct offer_check *check)
             idempotency_keys_find(&check->round->keys, offer->worker, offer->after[i]);
         if (key != NULL && key->refused_for != peer_mark(check->event->peer))
             continue;
-        return error_set(&check->reply->error, CODE_INVALID_ARGUMENT,
+        return error_set(&check->reply->error, is_repeated ? CODE_CONFLICT : CODE_INVALID_ARGUMENT,
                          "round %" PRIu64 ": its earlier push with the sequence %" PRIu64
-                         " has not counted, so the worker is not final",
-                         check->round->number, offer->after[i]);
+                         " has not counted, %s",
+                         check->round->number, offer->after[i],
+                         is_repeated ? "and the worker is already final with other pushes"
+                                     : "so the worker is not final");
     }
     return CODE_OK;
 }
@@ -340,7 +343,7 @@ static bool is_needless_final(const struct offer_check *check)
 static enum code answer_needless_final(struct core *core, struct offer_check *check)
 {
     error_clear(&check->reply->error);
-    if (check->round != NULL && check_earlier_pushes(check) != CODE_OK)
+    if (check->round != NULL && check_earlier_pushes(check, false) != CODE_OK)
         return check->reply->error.code;
     check->reply->verdict = VERDICT_ACCEPTED;
     check->reply->round = check->probe->round_number;
@@ -372,10 +375,10 @@ static enum code take_offer(struct core *core, struct offer_check *check)
         return answer_needless_final(core, check);
     if (code != CODE_OK)
         return code;
+    if (check->round != NULL && check_earlier_pushes(check, used != NULL) != CODE_OK)
+        return error->code;
     if (used != NULL)
         return offer_repeat(core, check, used);
-    if (check_earlier_pushes(check) != CODE_OK)
-        return error->code;
     if (offer->skip > 0)
         return offer_resumed_body(core, check);
     if (offer->sources != NULL)

@@ -102,7 +102,7 @@ static void a_reused_sequence_keeps_its_worker_from_being_final(void **state)
     gf_client *client = client_with_job(first.job, 1);
     (void)state;
     gf_op *ops[] = {submit(client, first, &one), submit(client, first, &two)};
-    assert_int_equal(push(client, last, &one, NULL), GF_CONFLICT);
+    assert_int_equal(push(client, last, &one, NULL), GF_INVALID_ARGUMENT);
     gf_close(client);
     assert_int_equal(gf_op_wait(ops[1], NULL), GF_CONFLICT);
     gf_op_free(ops[0]);
