@@ -182,6 +182,11 @@ static gf_code push_check(const gf_push_args *args, size_t *n_dimensions, gf_err
         return report(error, GF_INVALID_ARGUMENT, "push: job is NULL");
     if (args->tensors == NULL && args->n_tensors > 0)
         return report(error, GF_INVALID_ARGUMENT, "push: tensors is NULL");
+    /* The server's refusal would come too late to stop the final push, which names no round. */
+    if (args->round == GF_OPEN_ROUND && !args->final)
+        return report(error, GF_INVALID_ARGUMENT,
+                      "cannot push to the open round: the push must be final. Send all tensors in "
+                      "one push, or name the round");
     if (args->n_tensors > INT32_MAX)
         return report(error, GF_TOO_LARGE, "push: there are %zu tensors", args->n_tensors);
     if (args->n_scalars > SCALARS_MAX)

@@ -250,3 +250,9 @@ def test_the_last_push_of_a_client_that_is_never_closed_counts(client, address, 
     start += "ones = {'w': numpy.ones(2**21, 'f4')}"
     subprocess.run([sys.executable, "-c", start + body], check=True)
     assert (client.pull(job, 0)["w"] == 1).all()
+
+
+def test_a_layer_for_the_open_round_is_refused_before_a_final_push_can_follow(client, name):
+    job = client.create_job(name, {"w": np.zeros(2)}, 1)
+    with pytest.raises(gradfold.InvalidArgument, match="must be final"):
+        client.push_async(job, None, 0, 0, {"w": np.ones(2)})
