@@ -22,6 +22,14 @@ def test_a_weight_of_any_type_must_be_whole(client, name, kind):
     assert np.array_equal(sums["w"], 3 * W["w"])
 
 
+@pytest.mark.parametrize("argument", ["round", "worker", "sequence"])
+def test_the_fraction_of_a_number_in_a_key_is_not_cut_off(client, name, argument):
+    job = client.create_job(name, W, 1)
+    key = {"round": 0, "worker": 0, "sequence": 0, argument: np.float32(0.5)}
+    with pytest.raises(TypeError, match=f"{argument} is 0.5"):
+        client.push(job, tensors=W, **key)
+
+
 def test_the_default_weight_counts_beside_a_larger_one(client, name):
     job = client.create_job(name, {"x": 0.0}, 2, reduction="mean")
     client.push(job, 0, 0, 0, {"x": 4.0}, final=True)

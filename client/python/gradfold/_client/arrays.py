@@ -80,6 +80,8 @@ def unsigned(what: str, value: int, bits: int) -> int:
     """Checks a number, because the error of cffi would not name the argument."""
     if not 0 <= value < 1 << bits:
         raise ValueError(f"{what} is {value}, but must be 0 to 2**{bits} - 1")
+    if value % 1:  # cffi refuses Python's floats, but would cut off those of NumPy and PyTorch
+        raise TypeError(f"{what} is {value}, but must be a whole number")
     return value
 
 
