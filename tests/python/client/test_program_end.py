@@ -170,10 +170,11 @@ client.ping()
     assert client.pull(job, 0)["w"].tolist() == [2, 2]
 
 
-@pytest.mark.parametrize("status", [0, 3])
-def test_a_forked_process_says_goodbye_unless_it_fails(tmp_path, client, address, name, status):
-    if status and sys.version_info >= (3, 12):
-        pytest.skip("multiprocessing shows the status only to `with` and `finally` blocks")
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+@pytest.mark.parametrize("end, status", [("sys.exit(0)", 0), ("sys.exit(3)", 3), ("{}[0]", 1)])
+def test_a_child_process_says_goodbye_unless_it_fails(
+    tmp_path, client, address, name, method, end, status
+):
     lines = f"""
 def work():
     global client, pull
@@ -181,8 +182,9 @@ def work():
     push(client, 1.0, final=True).wait()
     pull = client.pull_async(job, 0)
     client.ping()
-    sys.exit({status})
-in_child(work)
+    {end}
+if __name__ == "__main__":
+    in_child(work, "{method}")
 """
     job = client.create_job(name, ONES, 2)
     assert run(tmp_path, address, job, lines).returncode == status

@@ -13,7 +13,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
-from types import CodeType
+from types import CodeType, FrameType
 
 from gradfold._client import interrupt, operation
 
@@ -55,6 +55,15 @@ def is_in_exit_handler() -> bool:
     return threading.get_ident() == main_thread.ident and not main_thread.is_alive()
 
 
+def _child_frame() -> FrameType | None:
+    """Returns the frame that runs a process of multiprocessing, and then keeps its `exitcode`."""
+    code = sys.modules["multiprocessing.process"].BaseProcess._bootstrap.__code__
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    while frame is not None and frame.f_code is not code:
+        frame = frame.f_back
+    return frame
+
+
 class _ExitHandler:
     """atexit drops its handlers when all have run, so `__del__` comes after the program's own."""
 
@@ -89,6 +98,7 @@ class ProgramEnd:
         self.is_over = False
         self._has_failed = False
         self._watches_child = False
+        self._child_frame: FrameType | None = None
         self._inherited = sys.exc_info()[1]  # a process may be forked within an `except` block
 
     def is_orderly(self, exception: BaseException | None) -> bool:
@@ -113,6 +123,7 @@ class ProgramEnd:
         util = sys.modules.get("multiprocessing.util")
         if util is not None and not self._watches_child:
             self._watches_child = True
+            self._child_frame = _child_frame()
             util.Finalize(None, self._end_child, exitpriority=-sys.maxsize)  # after the queues
 
     def _end_child(self) -> None:
@@ -121,6 +132,8 @@ class ProgramEnd:
             return
         exception = sys.exc_info()[1]
         own_status = 0 if exception is self._inherited else status_of(exception)
+        if self._child_frame is not None:  # newer versions of Python have handled the exception
+            own_status = self._child_frame.f_locals.get("exitcode", own_status)
         self._has_failed = own_status != 0
         if multiprocessing.get_start_method(allow_none=True) == "spawn":
             return  # such a process has the hooks of atexit
