@@ -7,6 +7,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/error.h"
 #include "base/utf8.h"
 #include "tls/advice.h"
 
@@ -20,15 +21,25 @@ void print_errors_of(const char *command)
     current_command = command;
 }
 
+static void print_error_line(const char *format, va_list args)
+    __attribute__((format(printf, 1, 0)));
+
+static void print_error_line(const char *format, va_list args)
+{
+    char text[2 * PATH_MAX];
+    vsnprintf(text, sizeof text, format, args);
+    error_hide_tokens(text);
+    fprintf(stderr, "%s\n", text);
+}
+
 enum exit_status print_failure(enum exit_status status, const char *format, ...)
 {
     va_list args;
     fprintf(stderr, "gradfoldctl%s%s: ", current_command == NULL ? "" : " ",
             current_command == NULL ? "" : current_command);
     va_start(args, format);
-    vfprintf(stderr, format, args);
+    print_error_line(format, args);
     va_end(args);
-    fputc('\n', stderr);
     return status;
 }
 
@@ -37,9 +48,8 @@ void print_hint(const char *format, ...)
     va_list args;
     fputs("  next: ", stderr);
     va_start(args, format);
-    vfprintf(stderr, format, args);
+    print_error_line(format, args);
     va_end(args);
-    fputc('\n', stderr);
 }
 
 /* The first row that matches is used. Rows with a command need the name of a job. */

@@ -84,7 +84,9 @@ const struct command_option token_options[] = {
      .value = "DIR",
      .kind = OPTION_TEXT,
      .variable = "GRADFOLDD_IDENTITY",
-     .help = "directory with the server's key, as given to gradfoldd --identity"},
+     .help = "directory with the server's key, as given to gradfoldd --identity.\n"
+             "With this option, but not with its variable, new ignores GRADFOLD_TOKEN\n"
+             "and GRADFOLD_TOKEN_FILE, and derives the token from the root token"},
     {.name = "all",
      .kind = OPTION_SWITCH,
      .help = "with revoke: revoke every token that was ever created"},
@@ -158,8 +160,9 @@ static enum exit_status read_file(const char *path, char text[static TOKEN_TEXT_
     return print_failure(STATUS_FILE, "%s", error.message);
 }
 
-/* Reads the token from which a new one is made. */
-static enum exit_status read_token(const struct command_line *line,
+/* Reads the token of --from, of the environment, or else the root token. wants_root: ignore the
+ * environment's token. */
+static enum exit_status read_token(const struct command_line *line, bool wants_root,
                                    char text[static TOKEN_TEXT_MAX])
 {
     const char *file = command_line_text(line, "from");
@@ -167,7 +170,7 @@ static enum exit_status read_token(const struct command_line *line,
     struct error error;
     if (file != NULL)
         return read_file(file, text);
-    if (command_line_text(line, "identity") == NULL) {
+    if (!wants_root) {
         if (token_of_environment(text, &error) != CODE_OK)
             return print_failure(STATUS_USAGE, "%s", error.message);
         if (text[0] != '\0')
@@ -299,7 +302,10 @@ static enum exit_status new_token(const struct command_line *line)
     char from[TOKEN_TEXT_MAX];
     char made[TOKEN_TEXT_MAX];
     struct error error;
-    enum exit_status status = read_token(line, from);
+    /* GRADFOLDD_IDENTITY does not ask for the root token, because the image always sets it. */
+    const struct option_value *identity = command_line_value(line, "identity");
+    const bool wants_root = identity->text != NULL && identity->source == NULL;
+    enum exit_status status = read_token(line, wants_root, from);
     if (status != STATUS_DONE)
         return status;
     enum code code = make_token(line, from, command_line_text(line, "worker"), made, &error);
@@ -338,13 +344,15 @@ static enum exit_status show_token(const struct command_line *line)
     char may[RIGHTS_TEXT_MAX];
     struct token token;
     struct error error;
-    enum exit_status status = read_token(line, text);
+    enum exit_status status = read_token(line, false, text);
     if (status != STATUS_DONE)
         return status;
     if (token_parse(text, &token, &error) != CODE_OK)
         return fail(STATUS_USAGE, "read this token", &error);
     printf("token   %s\nmay     %s\n", token_id_text(token_id(token.key), id),
            rights_text(&token.rights, may));
+    if (token.n_rules == 0)
+        printf("root    this is the server's root token, from which all others are derived\n");
     if (token.quota.bytes > 0)
         show_quota(&token);
     if (token.note[0] != '\0')
@@ -360,24 +368,52 @@ static enum exit_status show_token(const struct command_line *line)
 /* -- revoke -- */
 
 /* A new root token has a different key, so that no token of the old one is accepted. */
-static enum exit_status revoke_all(const char *folder)
+static enum exit_status revoke_all(const char *folder, const struct token *root)
+{
+    unsigned char key[TOKEN_KEY_BYTES];
+    struct error error;
+    if (RAND_bytes(key, sizeof key) != 1)
+        return print_failure(STATUS_FAILED,
+                             "cannot revoke all tokens: OpenSSL has no random bytes");
+    if (root_token_write(folder, root->has_pin ? root->pin : NULL, key, &error) != CODE_OK)
+        return fail(STATUS_FILE, "revoke all tokens", &error);
+    return STATUS_DONE;
+}
+
+/* An id does not tell which server has issued its token, but the token does, if the user has it. */
+static bool is_id_of_foreign_token(uint32_t id, const struct token *root)
 {
     char text[TOKEN_TEXT_MAX];
-    unsigned char key[TOKEN_KEY_BYTES];
-    struct token root;
+    struct token token;
+    struct token_ids ids;
+    if (token_of_environment(text, NULL) != CODE_OK || token_parse(text, &token, NULL) != CODE_OK)
+        return false;
+    return token_id(token.key) == id && !token_verify(&token, root->key, &ids);
+}
+
+static enum exit_status revoke_one(const char *folder, const struct token *root, const char *text)
+{
     struct error error;
-    enum exit_status status = read_file(path_in(folder, ROOT_TOKEN_FILE), text);
-    if (status != STATUS_DONE)
-        return status;
-    if (token_parse(text, &root, &error) != CODE_OK || RAND_bytes(key, sizeof key) != 1 ||
-        root_token_write(folder, root.has_pin ? root.pin : NULL, key, &error) != CODE_OK)
-        return fail(STATUS_FILE, "revoke all tokens", &error);
+    const uint32_t id = (uint32_t)strtoul(text, NULL, 16);
+    if (id == token_id(root->key))
+        return print_failure(STATUS_USAGE,
+                             "cannot revoke '%s': it is the root token, so no present or future "
+                             "token would work. To replace the root token, use --all",
+                             text);
+    if (is_id_of_foreign_token(id, root))
+        return print_failure(STATUS_USAGE,
+                             "cannot revoke '%s': the token does not come from the root token in "
+                             "'%s'. Give the directory of its server with --identity",
+                             text, folder);
+    if (token_revoke(folder, id, &error) != CODE_OK)
+        return fail(STATUS_FILE, "revoke the token", &error);
     return STATUS_DONE;
 }
 
 static enum exit_status revoke_tokens(const struct command_line *line)
 {
     char folder[IDENTITY_PATH_MAX];
+    struct token root;
     struct error error;
     const bool all = command_line_on(line, "all");
     if (all == (line->n_operands > 1))
@@ -392,12 +428,15 @@ static enum exit_status revoke_tokens(const struct command_line *line)
     enum exit_status status = find_folder(line, folder);
     if (status != STATUS_DONE)
         return status;
+    if (token_files_check(folder, (size_t)line->n_operands - 1, &root, &error) != CODE_OK)
+        return fail(STATUS_FILE, "revoke tokens", &error);
     if (all)
-        return revoke_all(folder);
-    for (int i = 1; i < line->n_operands; i++)
-        if (token_revoke(folder, (uint32_t)strtoul(line->operands[i], NULL, 16), &error) != CODE_OK)
-            return fail(STATUS_FILE, "revoke the token", &error);
-    return STATUS_DONE;
+        return revoke_all(folder, &root);
+    for (int i = 1; i < line->n_operands; i++) {
+        const enum exit_status one = revoke_one(folder, &root, line->operands[i]);
+        status = status != STATUS_DONE ? status : one;
+    }
+    return status;
 }
 
 /* -- init -- */

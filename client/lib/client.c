@@ -317,7 +317,9 @@ gf_code gf_token_narrow(const char *token, const char *rules, char *out, size_t 
     if (token == NULL || rules == NULL || out == NULL)
         return report(error, GF_INVALID_ARGUMENT,
                       "cannot narrow the token: token, rules or out is NULL");
-    enum code code = token_narrow(token, rules, out, room, &reason);
+    char text[TOKEN_TEXT_MAX];
+    token_extract(token, text);
+    enum code code = token_narrow(text, rules, out, room, &reason);
     return code == CODE_OK
                ? report_ok(error)
                : report(error, (gf_code)code, "cannot narrow the token: %s", reason.message);

@@ -74,8 +74,11 @@ bool link_init(struct link *link, const struct address *address, const char *tex
     arena_init(&link->arena, 0); /* reply_receive() sets the limit */
     link->in = malloc(LINK_IN_BYTES);
     link->name = options->name != NULL ? strdup(options->name) : NULL;
-    if (options->token != NULL) /* A token that was read from a file ends with a newline. */
-        link->token = strndup(options->token, strcspn(options->token, "\r\n"));
+    if (options->token != NULL) {
+        char token[TOKEN_TEXT_MAX];
+        token_extract(options->token, token);
+        link->token = strdup(token);
+    }
     link->token_file = options->token_file != NULL ? strdup(options->token_file) : NULL;
     const bool has_routes = routes_init(&link->routes, proxy_setting(options));
     return has_routes && link->in != NULL && (options->name == NULL || link->name != NULL) &&

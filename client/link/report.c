@@ -5,6 +5,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "base/error.h"
 #include "base/utf8.h"
 
 gf_code report(gf_error *error, gf_code code, const char *format, ...)
@@ -17,6 +18,7 @@ gf_code report(gf_error *error, gf_code code, const char *format, ...)
     vsnprintf(error->message, sizeof error->message, format, args);
     va_end(args);
     utf8_clean(error->message);
+    error_hide_tokens(error->message);
     return code;
 }
 

@@ -19,6 +19,7 @@
 
 #include "base/folders.h"
 #include "base/stored_format.h"
+#include "base/utf8.h"
 #include "tls/advice.h"
 
 enum {
@@ -50,17 +51,20 @@ struct authenticator {
 
 enum code token_read(const char *path, char text[static TOKEN_TEXT_MAX], struct error *error)
 {
+    char content[TOKEN_TEXT_MAX + LINE_ROOM];
     FILE *file = fopen(path, "re");
     if (file == NULL)
         return error_system(error, "read '%s'", path);
-    text[0] = '\0';
-    if (fgets(text, TOKEN_TEXT_MAX, file) == NULL && ferror(file)) {
-        fclose(file);
-        return error_system(error, "read '%s'", path);
-    }
+    const size_t n = fread(content, 1, sizeof content - 1, file);
+    enum code code = ferror(file) ? error_system(error, "read '%s'", path) : CODE_OK;
     fclose(file);
-    text[strcspn(text, " \t\r\n")] = '\0';
-    return CODE_OK;
+    content[n] = '\0';
+    token_extract(content, text);
+    OPENSSL_cleanse(content, sizeof content);
+    if (code == CODE_OK && strlen(text) == 0)
+        code =
+            error_set(error, CODE_INVALID_ARGUMENT, "cannot use '%s': it contains no token", path);
+    return code;
 }
 
 /* replace: false leaves a file that exists. */
@@ -84,33 +88,14 @@ enum code root_token_write(const char *folder, const unsigned char *pin,
     return write_root(folder, pin, key, true, error);
 }
 
-enum code token_revoke(const char *folder, uint32_t id, struct error *error)
-{
-    char path[PATH_ROOM];
-    char line[LINE_ROOM];
-    char now[TIME_TEXT_MAX];
-    snprintf(path, sizeof path, "%s/" REVOKED_FILE, folder);
-    if (stored_format_check_file(path, REVOKED_FORMAT, error) != CODE_OK)
-        return error->code;
-    int n =
-        snprintf(line, sizeof line, "%08x revoked %s\n", id, time_text((uint64_t)time(NULL), now));
-    int fd = open(path, O_WRONLY | O_CREAT | O_APPEND | O_NOFOLLOW | O_CLOEXEC, 0600);
-    if (fd < 0)
-        return error_system(error, "write '%s'", path);
-    bool written =
-        folder_give_to_owner(folder, fd) && write(fd, line, (size_t)n) == n && fsync(fd) == 0;
-    if (!written)
-        error_system(error, "write '%s'", path);
-    close(fd);
-    return written ? CODE_OK : error->code;
-}
-
 static enum code read_revoked_line(const char *line, struct revoked *revoked)
 {
-    char *end;
-    unsigned long id = strtoul(line, &end, 16);
-    if (end != line + TOKEN_ID_MAX - 1)
-        return line[strspn(line, " \t\r\n")] == '\0' || line[0] == '#' ? CODE_OK : CODE_MALFORMED;
+    line = utf8_skip_mark(line);
+    line += strspn(line, " \t\r\n");
+    if (line[0] == '\0' || line[0] == '#')
+        return CODE_OK;
+    if (strspn(line, "0123456789abcdefABCDEF") != TOKEN_ID_MAX - 1)
+        return CODE_MALFORMED;
     if (revoked->n % 64 == 0) {
         uint32_t *more = revoked->n < REVOKED_MAX
                              ? realloc(revoked->ids, (revoked->n + 64) * sizeof *more)
@@ -119,28 +104,34 @@ static enum code read_revoked_line(const char *line, struct revoked *revoked)
             return CODE_RESOURCE_EXHAUSTED;
         revoked->ids = more;
     }
-    revoked->ids[revoked->n++] = (uint32_t)id;
+    revoked->ids[revoked->n++] = (uint32_t)strtoul(line, NULL, 16);
     return CODE_OK;
 }
 
 static enum code read_revoked(const char *path, struct revoked *revoked, struct error *error)
 {
-    char line[LINE_ROOM];
+    char *line = NULL;
+    size_t room = 0;
+    size_t number = 0;
     enum code code = stored_format_check_file(path, REVOKED_FORMAT, error);
     if (code != CODE_OK)
         return code;
     FILE *file = fopen(path, "re");
     if (file == NULL)
         return errno == ENOENT ? CODE_OK : error_system(error, "read '%s'", path);
-    while (code == CODE_OK && fgets(line, sizeof line, file) != NULL)
+    for (; code == CODE_OK && getline(&line, &room, file) >= 0; number++)
         code = read_revoked_line(line, revoked);
-    if (code == CODE_OK && ferror(file))
+    if (code == CODE_OK && !feof(file))
         code = error_system(error, "read '%s'", path);
     else if (code == CODE_RESOURCE_EXHAUSTED)
         error_set(error, code, "cannot read '%s': it has more than %d lines", path, REVOKED_MAX);
     else if (code != CODE_OK)
-        error_set(error, code, "cannot read '%s': a line does not begin with the id of a token",
-                  path);
+        error_set(
+            error, code,
+            "cannot read '%s': line %zu does not begin with the id of a token. Correct the line, "
+            "and save the file as UTF-8",
+            path, number);
+    free(line);
     fclose(file);
     return code;
 }
@@ -160,6 +151,51 @@ static enum code read_root(const char *path, struct token *root, struct error *e
         error_prefix(error, "cannot use '%s': ", path);
     OPENSSL_cleanse(text, sizeof text);
     return code;
+}
+
+enum code token_files_check(const char *folder, size_t more_ids, struct token *root,
+                            struct error *error)
+{
+    char path[PATH_ROOM];
+    struct revoked revoked = {NULL, 0};
+    snprintf(path, sizeof path, "%s/" ROOT_TOKEN_FILE, folder);
+    enum code code = read_root(path, root, error);
+    snprintf(path, sizeof path, "%s/" REVOKED_FILE, folder);
+    if (code == CODE_OK)
+        code = read_revoked(path, &revoked, error);
+    if (code == CODE_OK && more_ids > 0 && revoked.n + more_ids > REVOKED_MAX)
+        code = error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "cannot extend '%s': it may have %d ids. Remove those of expired tokens",
+                         path, REVOKED_MAX);
+    free(revoked.ids);
+    return code;
+}
+
+/* An editor may have saved the last line without its end. */
+static bool lacks_final_newline(int fd)
+{
+    char last = 0;
+    const off_t size = lseek(fd, 0, SEEK_END);
+    return size != 0 && (pread(fd, &last, 1, size - 1) != 1 || last != '\n');
+}
+
+enum code token_revoke(const char *folder, uint32_t id, struct error *error)
+{
+    char path[PATH_ROOM];
+    char line[LINE_ROOM];
+    char now[TIME_TEXT_MAX];
+    snprintf(path, sizeof path, "%s/" REVOKED_FILE, folder);
+    int fd = open(path, O_RDWR | O_CREAT | O_APPEND | O_NOFOLLOW | O_CLOEXEC, 0600);
+    if (fd < 0)
+        return error_system(error, "write '%s'", path);
+    int n = snprintf(line, sizeof line, "%s%08x revoked %s\n", lacks_final_newline(fd) ? "\n" : "",
+                     id, time_text((uint64_t)time(NULL), now));
+    bool written =
+        folder_give_to_owner(folder, fd) && write(fd, line, (size_t)n) == n && fsync(fd) == 0;
+    if (!written)
+        error_system(error, "write '%s'", path);
+    close(fd);
+    return written ? CODE_OK : error->code;
 }
 
 /* The authenticator is locked. */

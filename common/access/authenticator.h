@@ -78,7 +78,7 @@ static inline bool principal_sees(const struct principal *principal, const char 
 
 /* -- For the tool, which changes the files while the server runs -- */
 
-/* Reads a token from the first line of a file. */
+/* Reads the first token of a file, as token_extract() does. An empty file is an error. */
 MUST_USE enum code token_read(const char *path, char text[static TOKEN_TEXT_MAX],
                               struct error *error);
 
@@ -86,5 +86,10 @@ MUST_USE enum code token_read(const char *path, char text[static TOKEN_TEXT_MAX]
 MUST_USE enum code root_token_write(const char *folder, const unsigned char *pin,
                                     const unsigned char key[static TOKEN_KEY_BYTES],
                                     struct error *error);
+
+/* Reads the files as a server does, and checks that the list has room for `more_ids`. A server that
+ * cannot read one of the files ignores the changes of both, so call this before a revocation. */
+MUST_USE enum code token_files_check(const char *folder, size_t more_ids, struct token *root,
+                                     struct error *error);
 
 MUST_USE enum code token_revoke(const char *folder, uint32_t id, struct error *error);

@@ -9,12 +9,12 @@ enum code token_of_environment(char text[static TOKEN_TEXT_MAX], struct error *e
     const char *given = getenv("GRADFOLD_TOKEN");
     const char *file = getenv("GRADFOLD_TOKEN_FILE");
     text[0] = '\0';
-    if (given != NULL && strlen(given) >= TOKEN_TEXT_MAX)
-        return error_set(error, CODE_INVALID_ARGUMENT, "GRADFOLD_TOKEN is too long");
-    if (given != NULL && given[0] != '\0')
-        snprintf(text, TOKEN_TEXT_MAX, "%.*s", (int)strcspn(given, "\r\n"), given);
-    else if (file != NULL && file[0] != '\0')
-        return token_read(file, text, error);
+    if (given == NULL || given[0] == '\0')
+        return file != NULL && file[0] != '\0' ? token_read(file, text, error) : CODE_OK;
+    token_extract(given, text);
+    if (text[0] == '\0')
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "GRADFOLD_TOKEN contains only spaces or quotes");
     return CODE_OK;
 }
 

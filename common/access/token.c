@@ -10,7 +10,11 @@
 #include <time.h>
 
 #include "base/stored_format.h"
+#include "base/utf8.h"
 #include "tls/pin.h"
+
+#define SPACES " \t\r\n"
+#define QUOTES "\"'"
 
 enum {
     TOKEN_FORMAT = 1,           /* the number in "gf1," */
@@ -219,6 +223,22 @@ static uint32_t format_of_token(const char *text)
     return end != NULL && *end == ',' ? format : 0;
 }
 
+void token_extract(const char *given, char text[static TOKEN_TEXT_MAX])
+{
+    static const char *const prefixes[] = {"export ", "GRADFOLD_TOKEN="};
+    const char *start = utf8_skip_mark(given);
+    start += strspn(start, SPACES QUOTES);
+    for (size_t i = 0; i < sizeof prefixes / sizeof *prefixes; i++) {
+        if (strncmp(start, prefixes[i], strlen(prefixes[i])) == 0)
+            start += strlen(prefixes[i]);
+        start += strspn(start, SPACES QUOTES);
+    }
+    const char *key = strstr(start, TOKEN_KEY_MARK);
+    const char *end = key != NULL ? key : start;
+    end += strcspn(end, SPACES QUOTES);
+    (void)snprintf(text, TOKEN_TEXT_MAX, "%.*s", (int)(end - start), start);
+}
+
 enum code token_parse(const char *text, struct token *token, struct error *error)
 {
     bool done = false;
@@ -233,6 +253,12 @@ enum code token_parse(const char *text, struct token *token, struct error *error
     if (strlen(text) >= TOKEN_TEXT_MAX)
         return error_set(error, CODE_INVALID_ARGUMENT, "the token is longer than %d characters",
                          TOKEN_TEXT_MAX - 1);
+    if (text[0] == '\0')
+        return error_set(error, CODE_INVALID_ARGUMENT, "the token is empty");
+    if (strpbrk(text, SPACES) != NULL)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "the token contains a space or a line break: copy only the text from "
+                         "'gf1,' on, as one line");
     if (strncmp(text, "gf1,", 4) != 0)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "the token does not begin with 'gf1,': was it cut off?");

@@ -52,6 +52,10 @@ struct token {
     unsigned char key[TOKEN_KEY_BYTES];
 };
 
+/* Copies a token out of what a user has given, without the spaces, quotes or byte order mark around
+ * it, and without the "export GRADFOLD_TOKEN=" that `gradfoldctl token new` prints. */
+void token_extract(const char *given, char text[static TOKEN_TEXT_MAX]);
+
 /* Borrows `text`. CODE_INVALID_ARGUMENT: the text is no token; the message begins with "the token"
  * and never contains the key. Does not check that the key is right. */
 MUST_USE enum code token_parse(const char *text, struct token *token, struct error *error);

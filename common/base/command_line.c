@@ -5,6 +5,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/error.h"
 #include "base/must.h"
 
 /* -- Numbers in texts -- */
@@ -94,6 +95,7 @@ static enum command_line_outcome line_is_wrong(struct command_line *line, const 
     va_start(args, format);
     vsnprintf(line->error, sizeof line->error, format, args);
     va_end(args);
+    error_hide_tokens(line->error);
     return COMMAND_LINE_WRONG;
 }
 

@@ -7,6 +7,19 @@
 
 #include "base/utf8.h"
 
+void error_hide_tokens(char *message)
+{
+    static const char key_characters[] =
+        "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_";
+    for (char *key = message; (key = strstr(key, TOKEN_KEY_MARK)) != NULL;) {
+        key += strlen(TOKEN_KEY_MARK);
+        const size_t n = strspn(key, key_characters);
+        const size_t dots = n < 3 ? n : 3;
+        memset(key, '.', dots);
+        memmove(key + dots, key + n, strlen(key + n) + 1);
+    }
+}
+
 enum code error_set(struct error *e, enum code code, const char *format, ...)
 {
     if (e == NULL)
@@ -17,6 +30,7 @@ enum code error_set(struct error *e, enum code code, const char *format, ...)
     vsnprintf(e->message, sizeof e->message, format, args);
     va_end(args);
     utf8_clean(e->message);
+    error_hide_tokens(e->message);
     return code;
 }
 
@@ -33,6 +47,7 @@ void error_prefix(struct error *e, const char *format, ...)
     memcpy(e->message, prefix, n);
     snprintf(e->message + n, sizeof e->message - n, "%s", rest);
     utf8_clean(e->message); /* a character may have been cut */
+    error_hide_tokens(e->message);
 }
 
 enum code error_system(struct error *e, const char *format, ...)

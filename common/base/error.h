@@ -10,6 +10,8 @@ enum {
     ERROR_MESSAGE_MAX = 384
 };
 
+#define TOKEN_KEY_MARK ",key=" /* precedes the secret part of a token (access/token.h) */
+
 struct error {
     enum code code; /* CODE_OK: there is no error, and the message is empty */
     char message[ERROR_MESSAGE_MAX];
@@ -28,6 +30,10 @@ enum code error_system(struct error *e, const char *format, ...)
 
 /* Puts text in front of the message. The end of a message that is too long is cut off. */
 void error_prefix(struct error *e, const char *format, ...) __attribute__((format(printf, 2, 3)));
+
+/* Replaces the key of each token in the message with dots. A message may quote a path or a name, and
+ * a user may have put a token there by mistake. error_set() and error_prefix() call this. */
+void error_hide_tokens(char *message);
 
 /* Sets CODE_OK and an empty message. */
 void error_clear(struct error *e);

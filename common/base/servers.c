@@ -4,6 +4,8 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "base/error.h"
+
 /* -- One address ------------------------------------------------------------------------------- */
 
 #define DEFAULT_PORT "7433"
@@ -94,6 +96,8 @@ const char *servers_read(const char *list, struct servers *servers)
     char one[SERVER_TEXT_MAX];
     const char *wrong = list == NULL ? "it is NULL" : NULL;
     servers->n = 0;
+    if (list != NULL && strstr(list, TOKEN_KEY_MARK) != NULL) /* DNS would get the key as a name */
+        return "it is a token, which belongs in GRADFOLD_TOKEN";
     for (const char *at = list; wrong == NULL && at != NULL;) {
         at += strspn(at, " ");
         size_t n = strcspn(at, ",");

@@ -4,6 +4,8 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/utf8.h"
+
 enum code stored_format_check(unsigned long format, unsigned long newest, struct error *error)
 {
     if (format <= newest)
@@ -23,6 +25,8 @@ enum code stored_format_check_file(const char *path, unsigned long newest, struc
         return CODE_OK;
     const char *first = fgets(line, sizeof line, file);
     (void)fclose(file);
+    if (first != NULL)
+        first = utf8_skip_mark(first);
     if (first != NULL && strncmp(first, STORED_FORMAT_LINE, strlen(STORED_FORMAT_LINE)) == 0)
         format = strtoul(first + strlen(STORED_FORMAT_LINE), NULL, 10);
     const enum code code = stored_format_check(format, newest, error);

@@ -77,3 +77,8 @@ void utf8_clean(char *text)
         n -= length;
     }
 }
+
+const char *utf8_skip_mark(const char *text)
+{
+    return strncmp(text, "\xef\xbb\xbf", 3) == 0 ? text + 3 : text;
+}

@@ -14,3 +14,6 @@ bool utf8_is_text(const char *s, size_t n);
 
 /* Replaces invalid bytes and control characters by '?'. */
 void utf8_clean(char *text);
+
+/* Returns the text behind the byte order mark with which some editors begin a file. */
+const char *utf8_skip_mark(const char *text);

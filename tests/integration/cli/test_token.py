@@ -4,12 +4,13 @@
 import os
 import pathlib
 import re
+import subprocess
 import time
 
 from server import Server
 from test_tls import SecureServer, make_certificate, sign_certificate
 from test_tokens import narrow
-from tool import USAGE, Case
+from tool import FILE, USAGE, Case, binary
 
 
 class Tokens(Case):
@@ -140,6 +141,109 @@ class Tokens(Case):
         self.run_tool("token", "revoke", "--identity", self.server.identity, "--all")
         self.assertIn("was not issued by this server", self.error("jobs", GRADFOLD_TOKEN=other))
         self.run_tool("jobs", GRADFOLD_TOKEN=self.new())
+
+    def test_a_token_works_as_people_paste_and_save_it(self):
+        token = self.new()
+        for form in (
+            '"{}"',
+            "'{}'\r\n",
+            " {} ",
+            "\n{}",
+            "\ufeff{}\r\n",
+            "export GRADFOLD_TOKEN={}\n",
+            'GRADFOLD_TOKEN="{}"',
+        ):
+            text = form.format(token)
+            file = self.write("token", text)
+            for given in ({"GRADFOLD_TOKEN": text}, {"GRADFOLD_TOKEN_FILE": file}):
+                self.run_tool("jobs", **given)
+                self.run_tool("status", **given)
+                self.assertEqual(self.output("token", "show", **given), self.show(token))
+        wrapped = token.replace(",role", "\n,role")
+        self.assertIn(
+            "a line break", self.error("token", "show", status=USAGE, GRADFOLD_TOKEN=wrapped)
+        )
+
+    def test_the_variable_of_the_identity_does_not_override_a_token(self):
+        token = self.new("--job", "a")
+        image = {"GRADFOLDD_IDENTITY": self.server.identity}
+        file = self.write("token", token)
+        for given in ({"GRADFOLD_TOKEN": token}, {"GRADFOLD_TOKEN_FILE": file}):
+            self.assertEqual(self.output("token", "show", **given, **image), self.show(token))
+            reader = self.output("token", "new", "-q", "--role=reader", **given, **image)
+            self.assertIn("reader of job a until", self.may(reader))
+        option = f"--identity={self.server.identity}"
+        self.assertEqual(
+            self.output("token", "show", option, GRADFOLD_TOKEN=token), self.show(token)
+        )
+        other = self.output("token", "new", "-q", "--job=b", option, GRADFOLD_TOKEN=token)
+        self.assertIn("worker of job b until", self.may(other))
+
+    def test_a_blank_token_does_not_stand_for_the_root_token(self):
+        image = {"GRADFOLDD_IDENTITY": self.server.identity}
+        file = self.write("token", "\n")
+        for given in ({"GRADFOLD_TOKEN": '""'}, {"GRADFOLD_TOKEN_FILE": file}):
+            self.error("token", "new", status=USAGE, **given, **image)
+
+    def test_revoke_works_after_an_editor_has_saved_the_list(self):
+        with SecureServer() as server:
+            address = {"GRADFOLD_SERVER": "%s:%d" % server.address}
+            for number, form in enumerate(
+                ("{}", "{} lost laptop", "{}\n# a remark", "\ufeff{}\r\n", "  {} " + "x" * 999)
+            ):
+                tokens = [self.new(f"--note={n}{number}", identity=server.identity) for n in "ab"]
+                listed = form.format(self.id_of(tokens[0]))
+                pathlib.Path(server.identity, "revoked").write_text(listed, "utf-8")
+                self.run_tool(
+                    "token", "revoke", "--identity", server.identity, self.id_of(tokens[1])
+                )
+                for token in tokens:
+                    self.assertIn(
+                        "was revoked", self.error("jobs", GRADFOLD_TOKEN=token, **address)
+                    )
+
+    def test_revoke_fails_if_the_server_would_ignore_it(self):
+        self.run_tool("token", "init", "secrets")
+        revoke = ("token", "revoke", "--identity=secrets")
+        listed = pathlib.Path(self.path("secrets/revoked"))
+        for content, reason in (
+            (b"3f9a12bc\nlost laptop\n", "line 2 does not begin with the id"),
+            ("3f9a12bc\n".encode("utf-16"), "save the file as UTF-8"),
+        ):
+            listed.write_bytes(content)
+            for what in ("01234567", "--all"):
+                self.assertIn(reason, self.error(*revoke, what, status=FILE))
+            self.assertEqual(listed.read_bytes(), content)
+        listed.write_text("3f9a12bc\n" * 100000)
+        self.assertIn("may have 100000 ids", self.error(*revoke, "01234567", status=FILE))
+        listed.unlink()
+        foreign = self.new()
+        logged = self.error(*revoke, self.id_of(foreign), status=USAGE, GRADFOLD_TOKEN=foreign)
+        self.assertIn("does not come from the root token in 'secrets'", logged)
+
+    def test_the_root_token_cannot_be_revoked_by_its_id(self):
+        root = self.server.token()
+        self.assertIn("the server's root token", self.show(root))
+        revoke = ("token", "revoke", "--identity", self.server.identity)
+        self.assertIn("use --all", self.error(*revoke, self.id_of(root), status=USAGE))
+        self.run_tool("jobs", GRADFOLD_TOKEN=self.new())
+
+    def test_no_error_prints_a_token(self):
+        token = self.new()
+        commands = [(token,), ("jobs", token), ("jobs", "--server", token), ("describe", token)]
+        commands += [
+            ("token", *words, token) for words in (["show"], ["revoke"], ["show", "--from"])
+        ]
+        mistakes = [(command, {}) for command in commands]
+        for variable in ("TOKEN_FILE", "CA", "CERT", "SERVER", "TIMEOUT"):
+            mistakes += [((name,), {f"GRADFOLD_{variable}": token}) for name in ("jobs", "status")]
+        for command, variables in mistakes:
+            environment = self.environment(**variables)
+            done = subprocess.run(
+                [binary(), *command], env=environment, capture_output=True, text=True
+            )
+            self.assertNotEqual(done.returncode, 0, command)
+            self.assertNotIn(token[-43:-30], done.stdout + done.stderr, (command, variables))
 
     def test_secrets_can_be_made_before_the_server(self):
         server = SecureServer()

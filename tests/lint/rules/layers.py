@@ -75,6 +75,7 @@ MAY_SEE = {
         "tls",
         "base/checked.h",
         "base/command_line.h",
+        "base/error.h",
         "base/servers.h",
         "base/stored_format.h",
         "base/utf8.h",

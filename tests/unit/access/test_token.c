@@ -169,7 +169,7 @@ static void damaged_texts_are_explained(void **state)
         const char *text;
         const char *message;
     } cases[] = {
-        {"", "does not begin with 'gf1,'"},
+        {"", "the token is empty"},
         {"gf1", "does not begin with 'gf1,'"},
         {"gf2,key=", "its format is 2, and this gradfold reads no newer format than 1. Upgrade"},
         {"gf1,", "expected"},
@@ -182,7 +182,8 @@ static void damaged_texts_are_explained(void **state)
         {"gf1,job=,key=", "expected the name of a job"},
         {"gf1,until=2026-02-31T00:00Z,key=", "expected a time"},
         {"gf1,until=2026-2-3T00:00Z,key=", "expected a time"},
-        {"gf1,note=a b,key=", "expected"},
+        {"gf1,note=a b,key=", "contains a space"},
+        {"gf1,note=a;b,key=", "expected"},
         {"gf1,job=a,pin=x,key=", "must be its first rule"},
         {"gf1,pin=abc,key=", "the token's pin has 3 of 43 characters"},
     };
