@@ -46,7 +46,7 @@ services:
         condition: service_completed_successfully
     environment:
       GRADFOLDD_IDENTITY: /identity
-      GRADFOLDD_STATE_DIR: /var/lib/gradfold/jobs # the model then survives a power failure
+      GRADFOLDD_STATE_DIR: /var/lib/gradfold/jobs
       # For gradfoldctl in `docker compose exec`.
       GRADFOLD_SERVER: server:7433
       GRADFOLD_TOKEN_FILE: /identity/root.token

@@ -27,6 +27,11 @@ void logging_start(const struct server *s)
         log_info(s->log, LOG_GROUP_NET, "listening", LOG_TEXT("unix", s->unix_path));
     if (s->options->has_admin)
         log_info(s->log, LOG_GROUP_ADMIN, "listening", LOG_TEXT("address", s->admin_address.text));
+    if (s->options->lacks_addresses)
+        log_warn(s->log, LOG_GROUP_SERVER,
+                 "the limit of the address space allows less memory than wanted: raise 'ulimit -v' "
+                 "and 'ulimit -d', or LimitAS and LimitDATA of systemd",
+                 LOG_UINT("job_bytes", s->options->job_bytes));
     log_info(s->log, LOG_GROUP_SERVER, "started", LOG_TEXT("version", GRADFOLD_VERSION),
              LOG_TEXT("kernels", s->kernels), LOG_UINT("threads", s->options->threads),
              LOG_UINT("io_threads", s->n_loops), LOG_UINT("job_bytes", s->options->job_bytes),
@@ -208,6 +213,20 @@ void logging_part_taken(const struct server *s, const struct part *part)
 {
     log_warn(s->log, LOG_GROUP_CORE, "deleted a part of a job", LOG_TEXT("job", part->job->name),
              LOG_TEXT("part", part->name), LOG_TEXT("reason", part->taken_for));
+}
+
+void logging_lack_of_memory(const struct server *s, const struct part *part)
+{
+    log_warn(s->log, LOG_GROUP_CORE, "a round waits for memory", LOG_TEXT("job", part->job->name),
+             LOG_TEXT("part", log_if_set(part->name)), LOG_TEXT("reason", PART_LACKS_MEMORY));
+}
+
+void logging_disk_waits(const struct server *s, const struct part *part)
+{
+    log_warn(s->log, LOG_GROUP_CORE,
+             "the rounds of a job mostly wait for the disk. A job with durability=\"memory\" does "
+             "not wait, but any restart of the server then loses it",
+             LOG_TEXT("job", part->job->name), LOG_TEXT("dir", s->options->state_dir));
 }
 
 void logging_round(const struct server *s, const struct round *round)

@@ -6,6 +6,7 @@
 #include "admin/admin.h"
 #include "admin/history.h"
 #include "core/rounds/round.h"
+#include "disk_waits.h"
 #include "net/handshake.h"
 #include "net/net.h"
 #include "server.h"
@@ -66,6 +67,7 @@ struct server {
     bool disk_is_full;            /* the last batch of records found no space */
     uint64_t loops_write_from_ms; /* until then, the loops leave all writes to the writers */
     _Atomic uint64_t store_full_until_ms; /* see writers_note_full(); is read without the mutex */
+    struct disk_waits disk_waits;
     struct budget headers;
     struct list tickets; /* struct ticket.link */
     struct update update;
@@ -111,7 +113,17 @@ static inline uint64_t server_now_ms(void)
     return uv_hrtime() / 1000000;
 }
 
+static inline struct store_config server_store_config(const struct server_options *o)
+{
+    return (struct store_config){.memory_bytes = o->job_bytes,
+                                 .address_bytes = o->log_address_bytes,
+                                 .skips_syncs = o->skips_syncs};
+}
+
 /* -- server.c -- */
+
+/* Clients need an absolute path, because they may run in a different folder. */
+MUST_USE bool server_make_absolute(const char *path, char *absolute, size_t room);
 
 /* Adds up the counters of all loops. server: a struct server. Any thread can call this function. */
 void server_numbers(void *server, struct admin_numbers *numbers);
@@ -138,6 +150,8 @@ void logging_repair(const struct server *server, const struct store_summary *sum
                     const struct error *reason);
 void logging_reply(struct server *server, const struct reply *reply);
 void logging_part_taken(const struct server *server, const struct part *part);
+void logging_lack_of_memory(const struct server *server, const struct part *part);
+void logging_disk_waits(const struct server *server, const struct part *part);
 void logging_round(const struct server *server, const struct round *round);
 /* Call it only if the log wants LOG_LEVEL_DEBUG. */
 void logging_push_event(const struct server *server, const struct event *event);
@@ -175,6 +189,10 @@ void writers_write_records(void *loop);
 /* The store has had no room for something. The log says so once, and heartbeats for some seconds.
  * Needs the mutex. */
 void writers_note_full(struct server *server, const char *reason);
+
+/* True if the state directory is deleted or moved, which the log then says once. Any thread can
+ * call this function. */
+bool writers_check_directory(struct server *server);
 
 /* True if a write or a sync has been running for several seconds. Takes the mutex. */
 bool writers_hang(struct server *server);

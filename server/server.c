@@ -37,8 +37,7 @@ enum {
 
 /* -- New -- */
 
-/* Clients need an absolute path, because they may run in a different folder. */
-static bool make_absolute(const char *path, char *absolute, size_t room)
+bool server_make_absolute(const char *path, char *absolute, size_t room)
 {
     char folder[PATH_MAX] = "";
     bool relative = path[0] != '\0' && path[0] != '/';
@@ -59,7 +58,7 @@ static bool make_core(struct server *s)
 {
     const struct server_options *o = s->options;
     uint64_t hash_seed, uid_seed;
-    if (!make_absolute(o->unix_path, s->unix_path, sizeof s->unix_path) ||
+    if (!server_make_absolute(o->unix_path, s->unix_path, sizeof s->unix_path) ||
         getrandom(&hash_seed, sizeof hash_seed, 0) != sizeof hash_seed ||
         getrandom(&uid_seed, sizeof uid_seed, 0) != sizeof uid_seed)
         return false;
@@ -82,7 +81,8 @@ static bool make_core(struct server *s)
         .is_of_member = o->is_of_member,
     };
     if (o->state_dir[0] != '\0') {
-        s->store = store_new(o->state_dir, o->state_is_default, o->job_bytes);
+        const struct store_config config = server_store_config(o);
+        s->store = store_new(o->state_dir, &config);
         if (!s->store)
             return false;
         core.records = true;
@@ -316,22 +316,6 @@ static enum code write_port_file(const struct server *s, const char *path, struc
     return error->code;
 }
 
-/* The server can continue, but must not promise more than it can keep. A directory that was moved,
- * such as to the trash, is lost for the next server, too. */
-static void check_store(struct server *s)
-{
-    if (!s->store || s->handshakes.forgets)
-        return;
-    const bool is_moved = access(s->options->state_dir, F_OK) != 0 && errno == ENOENT;
-    if (!is_moved && !store_is_deleted(s->store))
-        return;
-    s->handshakes.forgets = true;
-    log_error(s->log, LOG_GROUP_SERVER,
-              "the state directory is deleted: jobs end with this server. Restart it when they are "
-              "complete",
-              LOG_TEXT("dir", s->options->state_dir));
-}
-
 bool server_has_clients(struct server *s)
 {
     unsigned open = 0;
@@ -375,7 +359,8 @@ static void server_on_second(uv_timer_t *timer)
     secrets_check_folder(s);
     if (s->admin && !s->stopping)
         admin_set_state(s->admin, writers_hang(s) ? ADMIN_DISK_HANGS : ADMIN_READY);
-    check_store(s);
+    if (s->store)
+        writers_check_directory(s);
     writers_write_records(s->loops);
     log_count(s->log);
     if (!s->history)

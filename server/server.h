@@ -45,9 +45,9 @@ void server_set_dead_ranks(struct server *server, uint32_t *ranks, size_t n);
  * call does nothing. */
 void server_stop(struct server *server);
 
-/* Sets options->state_dir to a folder below the identity: one for each address, so that the servers
- * of a user do not share one. Sets "" if the port is free to choose, because nobody finds such a
- * server again, or if the folder cannot be used. Fails if the address is in use. */
+/* Sets options->state_dir to a folder below the identity: see default_state.c. Leaves "" for a
+ * throwaway server, which nobody finds again. Fails if the address is in use, or if the folder
+ * cannot be used. */
 MUST_USE enum code default_state_choose(struct server_options *options, struct log *log,
                                         struct error *error);
 

@@ -120,8 +120,13 @@ static void carry_out_action(struct io_loop *l, const struct event *event, struc
     case ACTION_PART_TAKEN:
         logging_part_taken(s, action->part);
         break;
+    case ACTION_LACKS_MEMORY:
+        logging_lack_of_memory(s, action->part);
+        break;
     case ACTION_ROUND_CLOSED:
         logging_round(s, action->round);
+        if (s->store && !s->store->lazy && disk_waits_note_round(&s->disk_waits, action->round))
+            logging_disk_waits(s, action->round->part);
         if (s->history)
             history_add_round(s->history, action->round);
         break;
@@ -147,9 +152,11 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
     struct stored_sums sums =
         event->kind == EVENT_STORED ? event->copy->stored : (struct stored_sums){0};
     const uint64_t room = s->store ? core_room_needed(s->core, event) : 0;
-    event->store_is_full = room > 0 && !disk_store_has_room(s->store, room);
-    if (event->store_is_full)
+    const bool lacks_room = room > 0 && !disk_store_has_room(s->store, room);
+    if (lacks_room)
         writers_note_full(s, disk_store_why_full(s->store));
+    event->store_is_deleted = room > 0 && writers_check_directory(s);
+    event->store_is_full = lacks_room || event->store_is_deleted;
     core_step(s->core, event, &s->update);
     if (log_wants(s->log, LOG_LEVEL_DEBUG))
         logging_push_event(s, event);

@@ -7,7 +7,7 @@
  * 3. The server then continues whatever waited for the task: it sends replies, reads more of a
  *    body, or closes a round.
  *
- * If the state directory is never synced, as by default, an event loop writes a small round
+ * If the state directory is never synced, as in a tmpfs, an event loop writes a small round
  * itself. A short write to the page cache is faster than waking a thread. The first loop never
  * writes, because even such a write can hang, and that loop must still answer /readyz and accept
  * connections.
@@ -17,6 +17,7 @@
  *                             the heartbeats of waiting clients say so
  *   2  the disk hangs         /readyz fails until the task ends
  *   2  a loop's write is slow the writers do all writes for LOOP_PAUSE_MS
+ *   2  the directory is gone  the core refuses all that it would have to record
  *   2  a read fails           the pull gets an error
  *   2  any other I/O error    the process ends at once, so that no client learns of lost records */
 #include <sched.h>
@@ -56,6 +57,20 @@ void writers_note_full(struct server *s, const char *reason)
                  LOG_TEXT("dir", s->options->state_dir), LOG_TEXT("reason", reason));
 }
 
+bool writers_check_directory(struct server *s)
+{
+    if (s->handshakes.forgets)
+        return true;
+    if (!store_is_deleted(s->store))
+        return false;
+    if (!atomic_exchange(&s->handshakes.forgets, true))
+        log_error(s->log, LOG_GROUP_SERVER,
+                  "the state directory is deleted, so the server refuses pushes. Export the jobs, "
+                  "and restart it",
+                  LOG_TEXT("dir", s->options->state_dir));
+    return true;
+}
+
 static void wait_for_space(struct server *s)
 {
     s->disk_is_full = true;
@@ -78,6 +93,7 @@ static void run_task(struct server *s, struct disk_task *task)
     while (*deadline_ms != 0) /* there is an entry for each writer */
         deadline_ms++;
     *deadline_ms = server_now_ms() + HANGS_MS;
+    const uint64_t start_us = disk_waits_begin_task(&s->disk_waits);
     uv_mutex_unlock(&s->mutex);
     if (has_more)
         uv_cond_signal(&s->writes);
@@ -86,6 +102,7 @@ static void run_task(struct server *s, struct disk_task *task)
     log_if_slow(s, server_now_ms() - start_ms);
     uv_mutex_lock(&s->mutex);
     *deadline_ms = 0;
+    disk_waits_end_task(&s->disk_waits, start_us, task->bytes);
 }
 
 bool writers_hang(struct server *s)

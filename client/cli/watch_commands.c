@@ -241,6 +241,13 @@ static json_t *snapshot_json(const struct snapshot *snapshot)
                      snapshot->jobs, "members", members);
 }
 
+/* print_elastic_step() has the reason of an elastic job. */
+static void print_reason(const json_t *job)
+{
+    if (!is_elastic_job(job) && json_object_get(job, "reason") != NULL)
+        printf("%s: %s\n", member_text(job, "name"), member_text(job, "reason"));
+}
+
 static void print_snapshot(const struct snapshot *snapshot, bool is_one_job)
 {
     const json_t *job = json_array_get(snapshot->jobs, 0);
@@ -249,6 +256,8 @@ static void print_snapshot(const struct snapshot *snapshot, bool is_one_job)
     print_jobs(stdout, snapshot, NULL);
     for (size_t i = 0; i < json_array_size(snapshot->jobs); i++)
         print_elastic_step(stdout, json_array_get(snapshot->jobs, i));
+    for (size_t i = 0; i < json_array_size(snapshot->jobs); i++)
+        print_reason(json_array_get(snapshot->jobs, i));
     if (!is_one_job || job == NULL || snapshot->parts)
         return;
     print_restored(job);

@@ -622,7 +622,7 @@ class JobsView {
   }
 
   async update(_, jobs) {
-    const order = ["waiting", "running", "idle", "no workers", "cannot resume", "finished"];
+    const order = ["no memory", "waiting", "running", "idle", "no workers", "cannot resume", "finished"];
     jobs.sort((a, b) => order.indexOf(a.state) - order.indexOf(b.state) ||
                         a.name.localeCompare(b.name));
     part(this.view, "empty").hidden = jobs.length + problems.length > 0;

@@ -155,7 +155,7 @@ groups:
           severity: page
         annotations:
           summary: "The state directory of gradfoldd on {{ $labels.instance }} is deleted"
-          description: "The trainings continue, but end with the server. Restart the server when they are complete."
+          description: "The server refuses pushes, and its jobs end with it. Export the jobs, and restart the server."
 
       - alert: GradfoldDescriptorsShort
         expr: process_open_fds{job="gradfoldd"} > 0.9 * process_max_fds{job="gradfoldd"}

@@ -102,6 +102,11 @@ struct activity activity_of(const struct part *part, uint64_t now_ms, bool store
 {
     if (part->deleted)
         return (struct activity){.state = "deleted", .since_ms = now_ms};
+    if (part->starved_ms != 0)
+        return (struct activity){.state = "no memory",
+                                 .reason = PART_LACKS_MEMORY,
+                                 .since_ms = part->starved_ms,
+                                 .silent_ms = age_at(now_ms, part->starved_ms)};
     if (!part->is_elastic)
         return plain_activity(part, now_ms);
     if (part->job->elastic != NULL)

@@ -301,6 +301,7 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     list_init(&update->records);
     list_init(&update->actions);
     core->store_is_full = event->store_is_full;
+    core->store_is_deleted = event->store_is_deleted;
     core->now_ms = event->now_ms;
     core->steps++;
     if (has_leftovers(core))

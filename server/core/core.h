@@ -129,6 +129,7 @@ enum action_kind {
     ACTION_STORE,        /* copy sums to the store, then send EVENT_STORED */
     ACTION_FETCH,        /* read a blob from the store, then send EVENT_FETCHED */
     ACTION_ROUND_CLOSED, /* log that a round is closed */
+    ACTION_LACKS_MEMORY, /* log that a round of the part waits for memory */
     ACTION_PART_TAKEN    /* log that a part was deleted, because other jobs need its memory */
 };
 
@@ -142,7 +143,7 @@ struct action {
         struct sums_copy *copy;
         struct blob_fetch *fetch;
         const struct round *round;
-        const struct part *part; /* the deleted part of ACTION_PART_TAKEN */
+        const struct part *part; /* the part of ACTION_PART_TAKEN and ACTION_LACKS_MEMORY */
     };
 };
 
@@ -317,8 +318,9 @@ void peer_init(struct peer *peer);
 
 struct event {
     enum event_kind kind;
-    uint64_t now_ms;    /* time of the event, on a monotonic clock */
-    bool store_is_full; /* the store has less free space than core_room_needed() */
+    uint64_t now_ms;       /* time of the event, on a monotonic clock */
+    bool store_is_full;    /* the store has less free space than core_room_needed() */
+    bool store_is_deleted; /* the reason for store_is_full is that the directory is gone */
     struct peer *peer;
     uint64_t request_id;
     uint64_t uid; /* the request's job must have the part with this uid; 0: any job of its name */

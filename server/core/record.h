@@ -42,6 +42,8 @@ enum {
 };
 
 #define RECORD_STORE_IS_FULL "the state directory of the server is full (--state-dir)"
+#define RECORD_STORE_IS_DELETED \
+    "the state directory of the server is deleted. Export the jobs, and restart the server"
 
 /* The progress of the store, which writes the records asynchronously, in batches. */
 struct record_progress {

@@ -76,6 +76,7 @@ struct core {
     struct list deleted_parts;  /* struct part.link */
 
     bool store_is_full;    /* event.store_is_full of this step */
+    bool store_is_deleted; /* event.store_is_deleted of this step */
     bool is_just_restored; /* the next step is the first after core_end_restore() */
     bool stopping;
     unsigned closing;        /* number of rounds that are closing */

@@ -5,6 +5,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <unistd.h>
 
 enum {
     ALIGN = 64,
@@ -49,8 +50,10 @@ static unsigned class_index(uint64_t size)
 /* -- Blocks -- */
 
 /* A mapping of 2 MiB and more begins at a huge page. */
-static char *map_pages(size_t n)
+static char *map_pages(size_t bytes)
 {
+    const size_t page = (size_t)sysconf(_SC_PAGESIZE);
+    const size_t n = (bytes + page - 1) / page * page; /* munmap() needs whole pages */
     const size_t extra = n >= HUGE_PAGE ? HUGE_PAGE : 0;
     char *p = mmap(NULL, n + extra, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     if (p == MAP_FAILED)

@@ -124,7 +124,8 @@ const struct command_option options_table[] = {
      .value = "PATH",
      .kind = OPTION_TEXT,
      .help = "store jobs, pushes and sums in this directory, so that they survive a\n"
-             "restart of the server. With 'off', jobs are lost when the server stops\n"
+             "restart of the server and a loss of power. With 'off', jobs are lost\n"
+             "when the server stops\n"
              "[default: a subdirectory of --identity]",
      .variable = "GRADFOLDD_STATE_DIR"},
     {.name = "max-body-bytes",
@@ -222,6 +223,12 @@ const struct command_option options_table[] = {
              "confirmed that this machine's state is current",
      .default_text = "off",
      .variable = "GRADFOLDD_MEMBER"},
+    {.name = "no-sync",
+     .kind = OPTION_SWITCH,
+     .help = "for tests: acknowledge pushes before they are on the disk, so that a\n"
+             "loss of power can lose them",
+     .default_text = "off",
+     .variable = "GRADFOLDD_NO_SYNC"},
     {.name = "private",
      .kind = OPTION_SWITCH,
      .help = "serve a single training run of the torch.distributed backend, with a new\n"
@@ -258,10 +265,8 @@ void machine_detect(struct machine *machine)
     machine->cpus = cpus > 0 ? (unsigned)cpus : 1;
 }
 
-/* given: 0 for most of the machine's memory */
-static void divide_memory(struct server_options *o, uint64_t given, uint64_t machine_bytes)
+void options_divide_memory(struct server_options *o, uint64_t bytes)
 {
-    const uint64_t bytes = given != 0 ? given : machine_bytes / 10 * 9;
     const uint64_t sixteenth = (bytes < MEMORY_BYTES_MIN ? MEMORY_BYTES_MIN : bytes) / 16;
     o->job_bytes = 15 * sixteenth;
     o->connection_bytes = sixteenth;
@@ -454,7 +459,9 @@ enum options_outcome options_read(int argc, char *const *argv, const struct mach
         o.is_private = command_line_on(&line, "private");
         o.insecure = !o.is_private && command_line_on(&line, "insecure");
         o.local_needs_token = o.is_private || command_line_number(&line, "local") == 1;
-        divide_memory(&o, command_line_number(&line, "memory"), machine->memory_bytes);
+        const uint64_t memory = command_line_number(&line, "memory");
+        options_divide_memory(&o, memory != 0 ? memory : machine->memory_bytes / 10 * 9);
+        o.skips_syncs = command_line_on(&line, "no-sync");
         o.min_rate = command_line_number(&line, "min-rate");
         o.max_body_bytes = command_line_number(&line, "max-body-bytes");
         o.max_connections = command_line_number(&line, "max-connections");

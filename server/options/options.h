@@ -29,6 +29,7 @@ struct server_options {
     char port_file[OPTIONS_PATH_MAX];      /* "": no port file */
     char state_dir[OPTIONS_PATH_MAX];      /* "": the state ends with the process */
     bool state_is_default;                 /* no --state-dir: default_state_choose() chooses one */
+    bool skips_syncs;                      /* --no-sync */
     bool is_private;                       /* the server ends with its ranks: see private.h */
     bool insecure;                         /* neither TLS nor tokens */
     bool local_needs_token;                /* also on the Unix socket and on `admin` */
@@ -40,7 +41,10 @@ struct server_options {
     uint64_t job_bytes;        /* memory for the reservations of all jobs */
     uint64_t shared_bytes;     /* memory for the shared buffers of all clients */
     uint64_t connection_bytes; /* memory for headers that arrive in pieces */
-    uint64_t min_rate;         /* least bytes a second of a frame; 0: no limit */
+    /* With a limit of the address space: see process_limits.h. */
+    uint64_t log_address_bytes; /* for the copies of the write-ahead log; 0: there is no limit */
+    bool lacks_addresses;       /* the limit has lowered job_bytes */
+    uint64_t min_rate;          /* least bytes a second of a frame; 0: no limit */
     uint64_t max_body_bytes;
     uint64_t max_connections;
     bool lacks_descriptors; /* the limit of file descriptors has lowered max_connections */
@@ -83,6 +87,9 @@ int options_find_command(int argc, char *const *argv);
 enum options_outcome options_read(int argc, char *const *argv, const struct machine *machine,
                                   struct server_options *options,
                                   char error[static COMMAND_LINE_ERROR_MAX]);
+
+/* Sets the parts of --memory. */
+void options_divide_memory(struct server_options *options, uint64_t bytes);
 
 /* Does the server listen on an address other than loopback? */
 bool options_allow_other_machines(const struct server_options *options);

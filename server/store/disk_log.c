@@ -2,6 +2,7 @@
 
 #include <errno.h>
 #include <string.h>
+#include <sys/param.h>
 #include <xxhash.h>
 
 #include "base/body_hash.h"
@@ -339,13 +340,14 @@ static int read_all_batches(struct log_reading *r, struct disk_log_faults *fault
     }
 }
 
-enum code disk_log_read(struct disk *disk, struct state_log *copy, struct disk_log_faults *faults,
-                        struct error *error)
+enum code disk_log_read(struct disk_log *log, struct disk *disk, struct state_log *copy,
+                        uint64_t room, struct disk_log_faults *faults, struct error *error)
 {
     struct log_reading r = {
         .disk = disk, .file_bytes = disk_bytes(disk, DISK_LOG), .copy = copy, .at = DISK_BLOCK};
     *faults = (struct disk_log_faults){.dropped = false};
-    if (state_log_create(copy, error) != CODE_OK)
+    /* A server with more address space may have written the file. */
+    if (state_log_create(copy, MAX(room, MIN(r.file_bytes, STATE_LOG_BYTES_MAX)), error) != CODE_OK)
         return error->code;
     if (r.file_bytes == 0 && disk_bytes(disk, DISK_TENSORS) > 0)
         return error_set(error, CODE_INTERNAL, "the file 'log' is missing or empty");
@@ -359,5 +361,7 @@ enum code disk_log_read(struct disk *disk, struct state_log *copy, struct disk_l
     if (state_log_accept_head(copy, error) != CODE_OK)
         return error->code;
     failure = read_all_batches(&r, faults);
+    *log = (struct disk_log){
+        .end = r.at, .zeroed = r.file_bytes, .batches = r.batches, .safe_blocks = r.safe_blocks};
     return failure == 0 ? CODE_OK : read_failure(failure, error);
 }

@@ -62,6 +62,8 @@ struct disk_log_faults {
 };
 
 /* Reads all intact entries to a new copy in memory, and marks the parts that have lost entries: see
- * state_log_mark_lost(). CODE_NOT_FOUND: there is no log. */
-MUST_USE enum code disk_log_read(struct disk *disk, struct state_log *copy,
-                                 struct disk_log_faults *faults, struct error *error);
+ * state_log_mark_lost(). The copy gets at least so much `room`. If the file is not damaged, *log can
+ * append to it afterwards. CODE_NOT_FOUND: there is no log. */
+MUST_USE enum code disk_log_read(struct disk_log *log, struct disk *disk, struct state_log *copy,
+                                 uint64_t room, struct disk_log_faults *faults,
+                                 struct error *error);

@@ -18,7 +18,7 @@
  *    until a record of their elastic job does not keep them. The core has no copy of these blobs,
  *    so tasks read them for each pull.
  * 6. If the log has grown, its copy is compacted, and written to a new file that
- *    replaces the old one.
+ *    replaces the old one. A restart does that, too.
  *
  * What can go wrong:
  *   any  power is lost        an incomplete last batch is dropped; no client was told of it
@@ -65,6 +65,7 @@ struct disk_store_sizes disk_store_sizes_for(uint64_t memory_bytes)
         .block = DISK_BLOCK,
         .ahead = 1 << 20,
         .compact = bodies / 2,
+        .log_room = STATE_LOG_BYTES_MAX,
         .log_max = MIN(memory_bytes / 3 * 2 + 2 * bodies, STATE_LOG_BYTES_MAX / 2)};
 }
 
@@ -457,7 +458,8 @@ static bool new_log_fits(const struct disk_store *w, const struct state_log *cop
 static bool compact_copy(struct disk_store *w, struct state_log *old, struct error *error)
 {
     struct state_log copy;
-    if (state_log_create(&copy, error) != CODE_OK)
+    const uint64_t room = MAX(w->sizes.log_room, old == NULL ? 0 : old->head->end + w->sizes.ahead);
+    if (state_log_create(&copy, room, error) != CODE_OK)
         return false;
     if ((old != NULL && state_log_copy(old, &copy, error) != CODE_OK) ||
         (w->restored && !new_log_fits(w, &copy))) {
@@ -476,6 +478,12 @@ static bool compact_copy(struct disk_store *w, struct state_log *old, struct err
     return true;
 }
 
+static void postpone_compaction(struct disk_store *w, uint64_t end)
+{
+    w->compact_at = end + w->sizes.compact;
+    w->compact_early_at = end + end / 8 + w->sizes.ahead;
+}
+
 /* The file can be 128 times as long as the copy, because each batch takes whole blocks. It must be
  * compacted before it fills the disk, because the new log needs space, too. */
 static void compact_if_due(struct disk_store *w)
@@ -488,9 +496,7 @@ static void compact_if_due(struct disk_store *w)
         end > MIN(w->compact_at, w->compact_early_at) || (w->refused && w->can_shrink);
     if (!is_due || (disk_create_log(w->disk) == 0 && compact_copy(w, &w->copy, &error)))
         return;
-    /* There is no descriptor, memory or space. The old log stays in use. */
-    w->compact_at = end + w->sizes.compact;
-    w->compact_early_at = end + end / 8 + w->sizes.ahead;
+    postpone_compaction(w, end); /* there is no descriptor, memory or space */
 }
 
 /* Is a batch due, even if there is no new record? */
@@ -888,40 +894,94 @@ int disk_store_write_repair(struct store *store)
     return run_tasks(on_disk(store));
 }
 
+/* The log of the earlier server. */
+struct old_log {
+    struct state_log copy;
+    struct disk_log file;
+    struct disk_log_faults faults;
+};
+
+static enum code read_old_log(struct disk_store *w, struct old_log *old, struct error *error)
+{
+    *old = (struct old_log){.file.end = 0};
+    return disk_log_read(&old->file, w->disk, &old->copy, w->sizes.log_room, &old->faults, error);
+}
+
+bool disk_store_may_have_jobs(struct store *store)
+{
+    struct old_log old;
+    struct error error;
+    const enum code code = read_old_log(on_disk(store), &old, &error);
+    const bool has_jobs = code == CODE_OK
+                              ? old.faults.damaged_at != 0 || state_log_may_have_parts(&old.copy)
+                              : code != CODE_NOT_FOUND;
+    state_log_close(&old.copy);
+    return has_jobs;
+}
+
+/* The disk has no space for a new log. The old one has zeros for some more batches, which is enough
+ * to delete jobs. Its last batch may not be durable yet. Returns 0 or an errno. */
+static int continue_old_log(struct disk_store *w, struct old_log *old)
+{
+    disk_trim(w->disk, DISK_NEW_LOG, 0);
+    state_log_close(&w->copy);
+    w->copy = old->copy;
+    old->copy = (struct state_log){.head = NULL};
+    w->log = old->file;
+    w->log.is_lazy = w->store.lazy;
+    w->taken = w->copy.head->end;
+    w->compacts = w->full = false;
+    postpone_compaction(w, w->log.end);
+    return disk_sync(w->disk, DISK_LOG);
+}
+
+static enum code restore_old_log(struct disk_store *w, struct old_log *old, struct feeding *feeding,
+                                 struct store_summary *summary, struct error *error)
+{
+    enum code code = read_old_log(w, old, error);
+    const bool exists = code != CODE_NOT_FOUND;
+    const struct disk_log_faults *faults = &old->faults;
+    summary->dropped = faults->dropped;
+    if (code == CODE_OK)
+        summary->log_bytes = old->copy.head->end;
+    if (code == CODE_OK && faults->damaged_at != 0)
+        code = state_log_delete_lost(&old->copy, summary->lost, sizeof summary->lost, error);
+    if (code == CODE_OK || !exists) {
+        error_clear(error);
+        (void)compact_copy(w, exists ? &old->copy : NULL, error);
+    }
+    if (error->code != CODE_OK)
+        return error->code;
+    w->has_bodies = true; /* the earlier server may have skipped their sync */
+    if (faults->damaged_at != 0) {
+        error_set(error, CODE_INTERNAL, "the file 'log' %s at byte %" PRIu64,
+                  faults->is_cut ? "is truncated" : "is damaged", faults->damaged_at);
+        if (faults->is_cut)
+            snprintf(summary->lost, sizeof summary->lost, "the newest changes of any job");
+        return delete_damaged(w, summary, error);
+    }
+    if (state_log_feed(&w->copy, feeding, error) != CODE_OK)
+        return w->has_damaged_body ? delete_damaged(w, summary, error) : error->code;
+    trim_bodies(w); /* a full disk may need this space for the log */
+    int failure = run_tasks(w);
+    if (exists && is_full(failure))
+        failure = continue_old_log(w, old);
+    if (failure != 0)
+        return error_set(error, CODE_UNAVAILABLE, "cannot write the write-ahead log: %s",
+                         strerror(failure));
+    return CODE_OK;
+}
+
 enum code disk_store_restore(struct store *store, struct core *core, uint64_t now_ms,
                              struct store_summary *summary, struct error *error)
 {
     struct disk_store *w = on_disk(store);
-    struct state_log old;
-    struct disk_log_faults faults;
-    enum code code = disk_log_read(w->disk, &old, &faults, error);
-    summary->dropped = faults.dropped;
-    if (code == CODE_OK)
-        summary->log_bytes = old.head->end;
-    if (code == CODE_OK && faults.damaged_at != 0)
-        code = state_log_delete_lost(&old, summary->lost, sizeof summary->lost, error);
-    if (code == CODE_OK || code == CODE_NOT_FOUND) {
-        error_clear(error);
-        (void)compact_copy(w, code == CODE_OK ? &old : NULL, error);
-    }
-    state_log_close(&old);
-    if (error->code != CODE_OK)
-        return error->code;
-    if (faults.damaged_at != 0) {
-        error_set(error, CODE_INTERNAL, "the file 'log' %s at byte %" PRIu64,
-                  faults.is_cut ? "is truncated" : "is damaged", faults.damaged_at);
-        if (faults.is_cut)
-            snprintf(summary->lost, sizeof summary->lost, "the newest changes of any job");
-        return delete_damaged(w, summary, error);
-    }
+    struct old_log old;
     struct feeding feeding = {core, now_ms, restore_from_disk, w};
-    if (state_log_feed(&w->copy, &feeding, error) != CODE_OK)
-        return w->has_damaged_body ? delete_damaged(w, summary, error) : error->code;
-    trim_bodies(w); /* a full disk may need this space for the log */
-    int failure = run_tasks(w);
-    if (failure != 0)
-        return error_set(error, CODE_UNAVAILABLE, "cannot write the write-ahead log: %s",
-                         strerror(failure));
+    const enum code code = restore_old_log(w, &old, &feeding, summary, error);
+    state_log_close(&old.copy);
+    if (code != CODE_OK)
+        return code;
     trim_bodies(w);
     summary->server_id = w->copy.head->server_id;
     w->restored = true;

@@ -16,6 +16,7 @@ struct disk_store_sizes {
     uint64_t block;          /* ranges for bodies are multiples of it */
     uint64_t ahead;          /* bytes of zeros that are kept behind the end of the log */
     uint64_t compact;        /* a log with fewer bytes is not compacted while the disk has space */
+    uint64_t log_room;       /* address space of a copy of the log; at least twice log_max */
     uint64_t log_max;        /* bytes of entries beyond which the store is full */
 };
 
@@ -27,6 +28,7 @@ struct store *disk_store_new(const struct disk_store_sizes *sizes);
 
 /* The parts of store_open(), store_restore() and store_free() that use the log and the tensors. */
 MUST_USE enum code disk_store_open(struct store *store, struct error *error);
+bool disk_store_may_have_jobs(struct store *store);
 MUST_USE enum code disk_store_restore(struct store *store, struct core *core, uint64_t now_ms,
                                       struct store_summary *summary, struct error *error);
 void disk_store_free(struct store *store);

@@ -37,7 +37,9 @@ struct log_run {
 
 struct state_log {
     struct state_log_head *head; /* a mapping that has memory only up to head->end; NULL: closed */
-    struct log_run *runs;        /* an index of the entries, so that a copy can skip most */
+    uint64_t room;               /* size of that mapping */
+    uint64_t newest_part; /* the highest id of a part in the logs that this one is a copy of */
+    struct log_run *runs; /* an index of the entries, so that a copy can skip most */
     size_t n_runs;
     size_t runs_room;
     uint64_t noted; /* offset up to which `runs` has the entries */
@@ -45,8 +47,8 @@ struct state_log {
         has_gaps; /* damage has cost entries whose job is unknown, perhaps those that begin parts */
 };
 
-/* Makes an empty log. */
-MUST_USE enum code state_log_create(struct state_log *log, struct error *error);
+/* Makes an empty log that can grow to `room` bytes, at most STATE_LOG_BYTES_MAX. */
+MUST_USE enum code state_log_create(struct state_log *log, uint64_t room, struct error *error);
 
 /* Checks the head that was read from the disk to log->head. */
 MUST_USE enum code state_log_accept_head(const struct state_log *log, struct error *error);
@@ -88,6 +90,9 @@ struct feeding {
 /* Gives what a new core needs to feeding->core. */
 MUST_USE enum code state_log_feed(struct state_log *log, struct feeding *feeding,
                                   struct error *error);
+
+/* False if the log is intact, and all its parts are deleted. */
+bool state_log_may_have_parts(struct state_log *log);
 
 /* Copies what a new core needs to an empty log. */
 MUST_USE enum code state_log_copy(struct state_log *from, struct state_log *to,

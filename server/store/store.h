@@ -4,6 +4,9 @@
  * Like the core, a store must not be used by two threads at a time. */
 #pragma once
 
+#include <limits.h>
+#include <sys/stat.h>
+
 #include "core/core.h"
 
 struct store_summary {
@@ -22,18 +25,29 @@ struct store_summary {
 struct store {
     int folder;     /* descriptor of the directory; -1: not open */
     int lock;       /* descriptor of the file `lock`; -1: not open */
-    bool lazy;      /* rounds do not wait for a disk, so a loss of power ends all jobs */
+    bool lazy;      /* rounds do not wait for a disk, so a loss of power can end jobs */
     bool in_memory; /* the directory is in a tmpfs; the store then skips fsync */
-    bool marked;    /* this process has written the file `boot` */
     const struct record_progress *progress;
+    char tensors_path[PATH_MAX]; /* where the next server will look for the file `tensors` */
+    struct stat tensors;         /* the file that this server writes */
 };
 
-/* Makes a store for the directory, which is not touched yet. memory_bytes: the server's --memory.
- * NULL: no memory. */
-struct store *store_new(const char *path, bool lazy, uint64_t memory_bytes);
+struct store_config {
+    uint64_t memory_bytes;  /* the server's --memory */
+    uint64_t address_bytes; /* address space for the copies of the log; 0: there is no limit */
+    bool skips_syncs;       /* for tests */
+};
+
+/* Makes a store for the directory, which is not touched yet. NULL: no memory. */
+struct store *store_new(const char *path, const struct store_config *config);
 
 /* Can the directory be used? Makes it if it does not exist. */
 MUST_USE enum code store_check(const char *path, struct error *error);
+
+/* Does the directory have a job, or damage that may hide one? CODE_UNAVAILABLE: a server uses it, or
+ * it cannot be opened. */
+MUST_USE enum code store_has_jobs(const char *path, const struct store_config *config,
+                                  bool *has_jobs, struct error *error);
 
 /* Opens the directory, and makes it if it does not exist. wait_ms: how long an earlier server may
  * take to stop. */
@@ -54,7 +68,8 @@ MUST_USE bool store_put_aside(struct store *store);
 /* The free space and the size of the file system. Both are 0 if they are unknown. */
 void store_space(const struct store *store, uint64_t *free_bytes, uint64_t *size_bytes);
 
-/* Is the file `log` or `tensors` deleted? Then the next server cannot continue. Needs no mutex. */
+/* Is the directory or one of its files deleted, moved or replaced? Then the next server cannot
+ * continue. Needs no mutex. */
 bool store_is_deleted(const struct store *store);
 
 /* Frees the store, and all space of the directory that the next server does not need. Free the core

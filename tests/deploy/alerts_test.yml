@@ -333,7 +333,7 @@ tests:
           - exp_labels: {severity: page, instance: a}
             exp_annotations:
               summary: "The state directory of gradfoldd on a is deleted"
-              description: "The trainings continue, but end with the server. Restart the server when they are complete."
+              description: "The server refuses pushes, and its jobs end with it. Export the jobs, and restart the server."
 
   - name: no alert fires in a healthy hour with an upgrade, fast and slow rounds, and an ended job
     interval: 10s

@@ -186,7 +186,13 @@ class Documentation(unittest.TestCase):
         tool = os.path.join(server.BIN[0], "gradfoldctl")
         helps = run(server.binary(), "--help").stdout + run(tool, "help", "token").stdout
         known = re.findall(r"^ +(?:-\w, )?(--[\w-]+)", helps, re.M)
-        of_other_programs = {"--shm-size", "--nodes", "--gpus-per-node", "--checkpoint-dir"}
+        of_other_programs = {
+            "--shm-size",
+            "--user",
+            "--nodes",
+            "--gpus-per-node",
+            "--checkpoint-dir",
+        }
         for option in set(re.findall(r"`(--[a-z-]+)`", readme)) - of_other_programs:
             self.assertIn(option, known)
 

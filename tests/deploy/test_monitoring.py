@@ -332,7 +332,8 @@ class Faults(unittest.TestCase):
     def test_each_alert_fires(self):
         busy = self.start("--max-connections", "10", state=True)
         small = self.start("--memory", "96MiB")
-        short = self.start(preexec=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (FEW, FEW)))
+        short = self.start()  # a server that knows its limit at the start stays well below it
+        resource.prlimit(short.process.pid, resource.RLIMIT_NOFILE, (FEW, FEW))
         crashing = self.start("--admin", f"127.0.0.1:{reserve_port()}")
         tokens(self.folder, busy.identity)
         shutil.copy(f"{self.folder}/gradfoldd.crt", f"{self.folder}/server.crt")

@@ -213,8 +213,7 @@ class Server:
             cleanup.callback(shutil.rmtree, self._directory, ignore_errors=True)
         (self._directory / "log").touch()
 
-        # The reserved port is not 0, so the server keeps its default state, below the identity.
-        # That state survives a kill, and does not wait for the disk.
+        # The reserved port is not 0, so the server has its default state, below the identity.
         texts = {
             "listen": _FREE_PORT,
             "admin": _FREE_PORT,
@@ -225,13 +224,13 @@ class Server:
         for name, value in options.items():
             if value is not None:
                 texts[name.replace("_", "-")] = _option_text(value)
-        if texts["listen"] == "off":  # the default state belongs to a port
-            texts.setdefault("state-dir", str(self._directory / "state"))
         for name in ("listen", "admin"):
             texts[name] = ",".join(self._reserve(address) for address in texts[name].split(","))
         self._identity = Path(texts["identity"])
         self._port_file = Path(texts["port-file"])
         self._command = [program, *(f"--{name}={text}" for name, text in texts.items())]
+        if "state-dir" not in texts:  # that state must survive only a kill
+            self._command.append("--no-sync")
         self._environment = {
             name: value for name, value in os.environ.items() if not _is_hidden(name)
         }

@@ -278,6 +278,12 @@ static void explain_timeout(const struct round *round, struct error *error)
 {
     const uint32_t world_size = round->part->rules.world_size;
     char missing[64] = "";
+    if (round->part->starved_ms != 0) {
+        error_set(error, CODE_DEADLINE_EXCEEDED,
+                  "cannot pull round %" PRIu64 ": it has not closed in time; " PART_LACKS_MEMORY,
+                  round->number);
+        return;
+    }
     for (uint32_t w = 0; w < world_size && w < TRACED_WORKERS && missing[0] == '\0'; w++)
         if (round->state == ROUND_OPEN && round_worker_missing(round, w))
             snprintf(missing, sizeof missing, ", the final push of worker %" PRIu32 " is missing",

@@ -37,7 +37,10 @@ enum code record_refuse(struct error *error)
 
 enum code record_check_room(const struct core *core, const struct part *part, struct error *error)
 {
-    return core->store_is_full && is_recorded(core, part) ? record_refuse(error) : CODE_OK;
+    if (!core->store_is_full || !is_recorded(core, part))
+        return CODE_OK;
+    return core->store_is_deleted ? error_set(error, CODE_UNAVAILABLE, RECORD_STORE_IS_DELETED)
+                                  : record_refuse(error);
 }
 
 uint64_t record_room_of_part(const struct part *part)

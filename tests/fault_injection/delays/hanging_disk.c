@@ -1,4 +1,5 @@
-/* For LD_PRELOAD: fdatasync() blocks while the file $GRADFOLD_TEST_DISK_HANGS exists.
+/* For LD_PRELOAD: fdatasync() blocks while the file $GRADFOLD_TEST_DISK_HANGS exists. With
+ * $GRADFOLD_TEST_SLOW_SYNCS, it takes at least 10 ms.
  * pwrite() blocks while the file $GRADFOLD_TEST_WRITES_HANG exists. It gives that file one byte,
  * so that a test can wait for the write. */
 #include <stdlib.h>
@@ -9,6 +10,8 @@ int fdatasync(int fd)
 {
     const char *path = getenv("GRADFOLD_TEST_DISK_HANGS");
     while (path != NULL && access(path, F_OK) == 0)
+        usleep(10 * 1000);
+    if (getenv("GRADFOLD_TEST_SLOW_SYNCS") != NULL)
         usleep(10 * 1000);
     return (int)syscall(SYS_fdatasync, fd);
 }

@@ -1,6 +1,6 @@
 /* Does everything that the server has acknowledged survive kill -9?
  *
- *   1. The test starts a gradfoldd with a state directory, and four workers as threads.
+ *   1. The test starts a gradfoldd with its default state directory, and four workers as threads.
  *   2. In each round a worker pushes tensors of several sizes. As soon as a push is acknowledged,
  *      the worker overwrites the tensor. So the server cannot get the values a second time.
  *      Every third round has several micro-batches. The server folds them early, and replaces them
@@ -249,10 +249,8 @@ static void *worker_thread(void *arg)
 
 static void start_server(struct killing *k)
 {
-    char state[80];
-    snprintf(state, sizeof state, "%s/state", k->folder);
     k->pid = gradfoldd_spawn((const char *[]){
-        k->program, "--listen", k->address, "--admin", "off", "--state-dir", state, "--memory",
+        k->program, "--listen", k->address, "--admin", "off", "--identity", k->folder, "--memory",
         "768MiB", "--log-level", "error", k->shared ? "--unix" : NULL, k->unix_path, NULL});
 }
 
@@ -308,9 +306,9 @@ static bool create_job(struct killing *k, gf_client **client)
 /* Returns the memory that the state still takes. remove: also deletes it. */
 static uint64_t state_bytes(const struct killing *k, bool remove)
 {
-    char path[80];
+    char path[160];
     uint64_t bytes = 0;
-    snprintf(path, sizeof path, "%s/state", k->folder);
+    snprintf(path, sizeof path, "%s/state/%s", k->folder, k->address);
     DIR *names = opendir(path);
     for (const struct dirent *name; names != NULL && (name = readdir(names)) != NULL;) {
         struct stat file;
@@ -329,7 +327,10 @@ static uint64_t state_bytes(const struct killing *k, bool remove)
 
 static void remove_folder(const struct killing *k)
 {
+    char parent[80];
+    snprintf(parent, sizeof parent, "%s/state", k->folder);
     state_bytes(k, true);
+    rmdir(parent);
     unlink(k->unix_path);
     rmdir(k->folder);
 }
@@ -352,10 +353,10 @@ static unsigned kill_often(struct killing *k)
 static bool file_contains(const struct killing *k, const char *name, const void *wanted,
                           size_t bytes, size_t step)
 {
-    char path[96];
+    char path[192];
     struct stat file;
     bool contains = false;
-    snprintf(path, sizeof path, "%s/state/%s", k->folder, name);
+    snprintf(path, sizeof path, "%s/state/%s/%s", k->folder, k->address, name);
     const int fd = open(path, O_RDONLY | O_CLOEXEC);
     if (fd < 0 || fstat(fd, &file) != 0)
         abort();

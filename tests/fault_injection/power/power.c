@@ -572,7 +572,9 @@ static void restart(bool stop)
             sim_disk_restart();
         }
         plan_loss();
+        sim_disk_set_full(p.full = !p.calm && below(4) == 0); /* the old log must then continue */
     } while (!start_server() && p.failure == NULL && ++p.in_recovery);
+    sim_disk_set_full(p.full = p.full && below(4) == 0);
     sim_disk_on_sync(others, NULL);
 }
 
@@ -582,6 +584,7 @@ static void play(uint64_t seed, uint64_t losses)
     p.seed = p.random = seed;
     p.calm = p.full = false;
     p.sizes = (struct disk_store_sizes){.body_min = 1536, /* more than PUSH_INLINE_BYTES */
+                                        .log_room = STATE_LOG_BYTES_MAX,
                                         .piece = 512 * (1 + below(3)),
                                         .block = 512, /* longer bodies are multiples of it */
                                         .ahead = below(2) * 8192,

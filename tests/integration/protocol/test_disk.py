@@ -86,8 +86,8 @@ class Hanging(Disk, ServerCase):
         wait_until(lambda: readiness(self.server) == (200, "ready\n"), "a ready server")
 
 
-class HangingDefaultState(ServerCase):
-    """An I/O loop writes to the default state directory itself, and so can hang in a write."""
+class HangingWithoutSyncs(ServerCase):
+    """Without syncs, an I/O loop writes to the state directory itself, and so can hang."""
 
     @classmethod
     def setUpClass(cls):
@@ -104,7 +104,8 @@ class HangingDefaultState(ServerCase):
         # The server has no state with port 0, and none if a stranger has its port for a moment.
         listen = [f"127.0.0.1:{reserve_port()}"]
         environment = {**hanging_disk(), "GRADFOLD_TEST_WRITES_HANG": str(self.switch)}
-        self.server = Server("--io-threads", "2", listen=listen, environment=environment).start()
+        options = "--io-threads", "2", "--no-sync"
+        self.server = Server(*options, listen=listen, environment=environment).start()
         self.addCleanup(self.server.kill)
         self.conn = self.connect()
 

@@ -1,4 +1,4 @@
-# Tests server/main.c, default_state.c, thread_pool.c.
+# Tests server/main.c, thread_pool.c.
 """The server process: start, stop, listeners, and limits of connections and descriptors."""
 
 import contextlib
@@ -110,28 +110,6 @@ class DefaultState(unittest.TestCase):
             self.assertFalse(os.path.exists(os.path.dirname(last.unix)))
             self.assertTrue(os.path.exists(running.unix))
 
-    def test_a_state_that_is_moved_to_the_trash_counts_as_deleted(self):
-        with self.make() as server:
-            os.rename(f"{self.home}/gradfold", f"{self.home}/trash")
-            wait_until(lambda: "the state directory is deleted" in server.log(), "a log line")
-
-    def test_a_state_that_a_loss_of_power_may_have_damaged_is_put_aside(self):
-        for loses_power in (False, True):
-            first = self.make().start()
-            self.assertEqual(make_job(first.connect(), f"{loses_power}"), OK)
-            first.kill()
-            if loses_power:
-                [boot] = glob.glob(f"{self.home}/gradfold/state/*/boot")
-                with open(boot, "w", encoding="ascii") as file:
-                    file.write("another one\n")
-            with self.make() as server:
-                self.assertEqual(
-                    "the machine stopped before the server" in server.log(), loses_power
-                )
-                jobs = server.connect().call("list_jobs").result.jobs
-                self.assertEqual(len(jobs), 0 if loses_power else 1)
-            self.assertEqual(glob.glob(f"{self.home}/gradfold/state/*/boot"), [])
-
     def test_damage_of_the_last_record_is_not_taken_for_an_interrupted_write(self):
         first = self.make().start()
         conn = first.connect()
@@ -144,11 +122,6 @@ class DefaultState(unittest.TestCase):
             log.write(b"x")
         with self.make() as server:
             self.assertRegex(server.log(), "Z error .*is damaged")
-
-    def test_a_server_without_a_place_for_the_state_serves(self):
-        with self.make("/proc") as server:
-            self.assertIn("jobs end with this server", server.log())
-            self.assertEqual(make_job(server.connect()), OK)
 
 
 class Stop(unittest.TestCase):
@@ -527,7 +500,7 @@ class Limits(unittest.TestCase):
             resource.setrlimit(resource.RLIMIT_STACK, (8 << 20, 8 << 20))
             resource.setrlimit(resource.RLIMIT_AS, (256 << 20, 256 << 20))
 
-        with self.assertRaisesRegex(AssertionError, "(?s)ended with 1.*cannot start 64 threads"):
+        with self.assertRaisesRegex(AssertionError, "(?s)ended with 1.*lower --threads"):
             Server("--threads", "64", preexec=leave_room_for_few_stacks).start()
 
     def test_descriptors_exhausted(self):

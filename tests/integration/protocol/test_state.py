@@ -4,7 +4,7 @@ import signal
 
 import wire
 from case import ServerCase, push_message, tensor
-from server import Server
+from server import Server, wait_until
 from small_disk import SmallDisk
 from wire import ACCEPTED, DUPLICATE, F32, OK, UNAVAILABLE
 
@@ -27,17 +27,11 @@ class SmallStateDirectory(ServerCase):
     def make_server(cls):
         return cls.disk.enter(Server("--state-dir", cls.disk.state_dir))
 
-    def restart(self):
-        """Kills the server. Returns what the next one says while the file system is full."""
-        self.server.process.send_signal(signal.SIGKILL)
+    def restart(self, number=signal.SIGKILL):
+        self.server.process.send_signal(number)
         self.server.process.wait()
-        refused = self.make_server()
-        with self.assertRaises(AssertionError) as ended:
-            refused.start()
-        self.disk.free()
         type(self).server = self.make_server().start()
         self.conn = self.connect()
-        return str(ended.exception)
 
     def send(self, job, worker, sequence, **fields):
         """Returns the verdict, or the code of the refusal."""
@@ -82,14 +76,37 @@ class SmallStateDirectory(ServerCase):
         self.assertRegex(self.server.log(), "Z warn .*the state directory is full")
         # The log has kept room for the end of a round.
         self.assertEqual(self.pull_closed(graced)[1][0][:3], [1, 1, 1])
-        self.assertIn("No space left on device", self.restart())
+        self.restart()
+        self.assertEqual(self.pull_closed(graced)[1][0][:3], [1, 1, 1])
         for sequence in range(accepted):
             self.assertEqual(self.send(job, 0, sequence), DUPLICATE)
-        self.assertEqual(self.send(job, 0, accepted, final=True), ACCEPTED)
+        self.disk.free()
+        wait_until(lambda: self.send(job, 0, accepted, final=True) == ACCEPTED, "free space")
         self.assertEqual(self.send(job, 1, 0, final=True), ACCEPTED)
         total = sum(range(accepted + 2)) + 2
         self.assertEqual(self.pull_closed(job)[1][0], [total] * NODE)
         self.assertEqual(self.pull_closed(graced)[1][0][:3], [1, 1, 1])
+
+    def test_a_job_that_has_filled_the_file_system_can_be_deleted_after_a_restart(self):
+        body = [tensor(0, data=bytes(4 << 18))]
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            self.expect(self.conn.call("delete_job", job=self.vector_job(NODE)), OK)
+            small = self.vector_job(NODE, world_size=2)
+            large = self.vector_job(1 << 18, world_size=64)
+            self.assertEqual(self.send(small, 0, 0, final=True), ACCEPTED)
+            for worker in range(64):
+                if self.conn.call("push", *push_message(large, body, worker=worker)).code != OK:
+                    break
+            self.disk.fill()
+            self.restart(number)
+            self.expect(self.conn.call("delete_job", job=large), OK)
+            wait_until(lambda job=small: self.send(job, 1, 0, final=True) == ACCEPTED, "free space")
+            later = self.vector_job(NODE)
+            self.restart()
+            jobs = self.conn.call("list_jobs").result.jobs
+            self.assertEqual([job in jobs for job in (small, large, later)], [True, False, True])
+            self.assertEqual(self.pull_closed(small)[1][0], [3] * NODE)
+            self.disk.free()
 
 
 class SmallStateDirectoryOnDisk(SmallStateDirectory):

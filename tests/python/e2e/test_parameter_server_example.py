@@ -127,6 +127,17 @@ def test_a_second_run_says_that_the_job_has_finished_and_prints_no_model(address
         assert "has finished already" in said and "accuracy" not in said
 
 
+def test_other_jobs_cannot_take_the_memory_of_the_trained_model():
+    with gradfold.testing.Server(memory="16MiB") as server, server.connect() as client:
+        command = [f"{EXAMPLES}/parameter_server.py", f"--server={server.address}", "--steps=3"]
+        run_all([[*command, role] for role in ("--optimizer", "--worker=0")])
+        for number in range(64):
+            with contextlib.suppress(gradfold.ResourceExhausted):
+                node = gradfold.Node("w", (2**20 >> number // 4,), "f32")
+                client.create_job(f"other-{number}", [node], 1)
+        assert client.pull("parameter-server.state", None).round == 3
+
+
 def test_the_commands_of_the_guide_train(tmp_path):
     (tmp_path / "client").symlink_to(f"{EXAMPLES}/..")
     commands = pasted("docs/push-pull.md", "--optimizer")

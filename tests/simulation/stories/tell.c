@@ -91,7 +91,8 @@ void tell_action(struct stage *s, const struct action *action)
     case ACTION_PART_TAKEN:
         tell(s, "log", "<-", "%s", action->part->taken_for);
         break;
-    case ACTION_FETCH: /* no story has a checkpoint */
+    case ACTION_LACKS_MEMORY: /* no story lacks memory */
+    case ACTION_FETCH:        /* no story has a checkpoint */
         break;
     case ACTION_ROUND_CLOSED:
         tell(s, "log", "<-", "round %" PRIu64 " is closed", action->round->number);

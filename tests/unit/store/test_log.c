@@ -22,7 +22,7 @@ static void make_log(struct state_log *log)
     struct list all;
     struct error error;
     sample_records(records, &all, 1);
-    assert_int_equal(state_log_create(log, &error), CODE_OK);
+    assert_int_equal(state_log_create(log, STATE_LOG_BYTES_MAX, &error), CODE_OK);
     write_records(log, &all);
 }
 
@@ -138,7 +138,7 @@ static void a_copy_has_only_what_a_new_core_needs(void **state)
     list_append(&all, &closing.link);
     list_append(&all, &sums.link);
     write_records(&log, &all);
-    assert_int_equal(state_log_create(&copy, &error), CODE_OK);
+    assert_int_equal(state_log_create(&copy, STATE_LOG_BYTES_MAX, &error), CODE_OK);
     assert_int_equal(state_log_copy(&log, &copy, &error), CODE_OK);
     /* Round 0 is retired: only the final push stays, without its body. */
     static const struct {
@@ -176,7 +176,7 @@ static void a_copy_has_the_newest_reservation_of_each_living_part(void **state)
     for (size_t i = 0; i < sizeof more / sizeof *more; i++)
         list_append(&all, &more[i].link);
     write_records(&log, &all);
-    assert_int_equal(state_log_create(&copy, &error), CODE_OK);
+    assert_int_equal(state_log_create(&copy, STATE_LOG_BYTES_MAX, &error), CODE_OK);
     assert_int_equal(state_log_copy(&log, &copy, &error), CODE_OK);
     unsigned n = 0;
     for (const struct entry *e = NULL; (e = next_entry(&copy, e)) != NULL;) {

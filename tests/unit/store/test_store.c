@@ -14,12 +14,14 @@ enum {
     TENSOR_BYTES = 64 << 20
 };
 
+static const struct store_config config = {.memory_bytes = TENSOR_BYTES};
+
 /* Returns what the new core has got from the directory. */
 static struct store_summary begin(struct rig *rig, const char *path)
 {
     struct error error;
     struct store_summary summary;
-    rig_init_stored(rig, rig_config_of(TENSOR_BYTES / 2), store_new(path, false, TENSOR_BYTES));
+    rig_init_stored(rig, rig_config_of(TENSOR_BYTES / 2), store_new(path, &config));
     assert_int_equal(store_open(rig->store, path, 0, &error), CODE_OK);
     assert_int_equal(store_restore(rig->store, rig->core, 0, &summary, &error), CODE_OK);
     return summary;
@@ -54,7 +56,7 @@ static void assert_refused(const char *path, const char *why)
     struct error error;
     struct store_summary summary;
     struct rig rig;
-    rig_init_stored(&rig, rig_config_of(TENSOR_BYTES / 2), store_new(path, false, TENSOR_BYTES));
+    rig_init_stored(&rig, rig_config_of(TENSOR_BYTES / 2), store_new(path, &config));
     enum code code = store_open(rig.store, path, 0, &error);
     if (code == CODE_OK)
         code = store_restore(rig.store, rig.core, 0, &summary, &error);
@@ -68,7 +70,7 @@ static void directories_that_cannot_be_used_are_refused(void **state)
 {
     const struct folder *f = *state;
     struct error error;
-    struct store *store = store_new(f->path, false, TENSOR_BYTES);
+    struct store *store = store_new(f->path, &config);
     char text[64];
     assert_refused("/proc/self", "which is not a file of gradfoldd");
     assert_refused("/proc/gradfold/state", "cannot create it");
@@ -109,15 +111,15 @@ static void logs_of_other_versions_are_refused(void **state)
     close(fd);
 }
 
-/* The kernel may not have written the files of a lazy store. */
-static void a_state_of_another_boot_is_refused(void **state)
+static void the_boot_id_of_an_earlier_server_costs_no_job(void **state)
 {
     const struct folder *f = *state;
     open_and_write(f->path, 1);
     int fd = openat(f->fd, "boot", O_CREAT | O_WRONLY, 0600);
     assert_int_equal(write(fd, "other", 5), 5);
     close(fd);
-    assert_refused(f->path, "the machine stopped before the server");
+    open_and_write(f->path, 2);
+    assert_int_not_equal(faccessat(f->fd, "boot", F_OK, 0), 0);
 }
 
 int main(void)
@@ -127,7 +129,7 @@ int main(void)
         STORE_TEST(a_new_core_gets_what_was_written),
         STORE_TEST(directories_that_cannot_be_used_are_refused),
         STORE_TEST(logs_of_other_versions_are_refused),
-        STORE_TEST(a_state_of_another_boot_is_refused),
+        STORE_TEST(the_boot_id_of_an_earlier_server_costs_no_job),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
