@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "base/servers.h"
+#include "base/settings.h"
 #include "command.h"
 #include "ended_jobs.h"
 #include "interrupt.h"
@@ -455,7 +456,7 @@ enum exit_status close_command(const struct command_line *line)
 const struct command_option delete_options[] = {
     {.name = "checkpoint-dir",
      .value = "DIR",
-     .kind = OPTION_TEXT,
+     .kind = OPTION_PATH,
      .help = "also remove the job's files from this checkpoint folder"},
     OPTION_SERVER,
     OPTION_TIMEOUT,
@@ -489,13 +490,12 @@ static enum exit_status delete_files_of_option(const struct command_line *line, 
                                                size_t *n_files)
 {
     const char *directory = command_line_text(line, "checkpoint-dir");
-    const char *usual = getenv(CHECKPOINT_DIR_VARIABLE);
     if (directory != NULL && directory[0] != '\0')
         return delete_files(line, directory, job, n_files);
-    if (usual != NULL && usual[0] != '\0')
+    if (setting_text(SETTING_CHECKPOINT_DIR) != NULL)
         print_failure(STATUS_DONE,
                       "the files of job '%s' stay, so it can return. To remove them, add "
-                      "--checkpoint-dir \"$" CHECKPOINT_DIR_VARIABLE "\"",
+                      "--checkpoint-dir \"$GRADFOLD_CHECKPOINT_DIR\"",
                       job);
     return STATUS_DONE;
 }

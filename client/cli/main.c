@@ -5,6 +5,7 @@
 #include <limits.h>
 #include <string.h>
 
+#include "base/settings.h"
 #include "command.h"
 
 struct command {
@@ -16,6 +17,7 @@ struct command {
     const char *about;
     const struct command_option *options;
     enum exit_status (*run)(const struct command_line *line);
+    const char *path_operand; /* the name of the second operand, if that is a path */
 };
 
 #define RUN(name) .options = name##_options, .run = name##_command
@@ -42,13 +44,13 @@ static const struct command commands[] = {
      "s3://bucket/model.safetensors. With --subtree KEY, the tensor names in the file\n"
      "omit the prefix KEY, which is the form that load_state_dict() expects.\n"
      "`gradfoldctl import` needs a file that was written without --subtree.",
-     RUN(export)},
+     RUN(export), .path_operand = "FILE"},
     {"import", "create an elastic job from an exported checkpoint", "JOB FILE", "JOB", 2,
      "Creates a new elastic job from a checkpoint that `gradfoldctl export` has\n"
      "written. FILE may be a URL, and JOB must be a name that is not in use. Workers\n"
      "resume at the step of the checkpoint. The first worker determines the number of\n"
      "micro-batches and the other settings.",
-     RUN(import)},
+     RUN(import), .path_operand = "FILE"},
     {"jobs", "list the jobs", "", NULL, 0, "Lists the names of all jobs, one per line.", RUN(jobs)},
     {"ping", "test the connection to the server", "", NULL, 0,
      "Shows the version of the server, whether its jobs survive a restart, and how\n"
@@ -77,7 +79,7 @@ static const struct command commands[] = {
      "  show    shows what a token allows\n"
      "  revoke  revokes tokens, and all tokens that were derived from them\n"
      "  init    creates a server's key and root token in DIR before it first starts",
-     RUN(token)},
+     RUN(token), .path_operand = "argument"},
 };
 
 enum {
@@ -143,11 +145,14 @@ static const struct command *find_command(const char *name)
 static enum exit_status read_and_run(const struct command *command, int argc, char **argv)
 {
     struct command_line line;
+    struct error error;
     enum exit_status status = STATUS_DONE;
     print_errors_of(command->name);
     enum command_line_outcome outcome = command_line_read(&line, command->options, argc, argv);
     if (outcome == COMMAND_LINE_READ && line.n_operands > command->operands_max)
         outcome = command_line_unexpected(&line, command->operands_max);
+    if (outcome == COMMAND_LINE_READ && command->path_operand != NULL && line.n_operands > 1)
+        outcome = command_line_check_path(&line, 1, command->path_operand);
     if (outcome == COMMAND_LINE_PRINT)
         print_command_help(command);
     else if (outcome == COMMAND_LINE_WRONG)
@@ -155,6 +160,9 @@ static enum exit_status read_and_run(const struct command *command, int argc, ch
     else if (command->operand != NULL && line.n_operands == 0)
         status = print_failure(STATUS_USAGE, "%s is missing: gradfoldctl %s %s", command->operand,
                                command->name, command->operands);
+    else if (settings_check(SETTINGS_OF_CLIENT, &error) != CODE_OK ||
+             settings_check(SETTINGS_OF_TOOL, &error) != CODE_OK)
+        status = print_failure(STATUS_USAGE, "%s", error.message);
     else
         status = command->run(&line);
     command_line_free(&line);

@@ -10,6 +10,7 @@
 #include <unistd.h>
 
 #include "base/servers.h"
+#include "base/settings.h"
 
 static struct running_servers added_servers;
 
@@ -73,8 +74,8 @@ bool running_server_read_ports(struct running_server *server, const char *name)
 
 static void path_in_state_home(const char *name, char path[static PATH_MAX])
 {
-    const char *state = getenv("XDG_STATE_HOME");
-    const char *home = getenv("HOME");
+    const char *state = system_variable("XDG_STATE_HOME");
+    const char *home = system_variable("HOME");
     path[0] = '\0';
     if (state != NULL && state[0] == '/')
         snprintf(path, PATH_MAX, "%s/%s", state, name);

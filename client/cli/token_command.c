@@ -13,6 +13,7 @@
 
 #include "access/authenticator.h"
 #include "access/environment.h"
+#include "base/settings.h"
 #include "command.h"
 #include "tls/credentials.h"
 #include "tls/identity.h"
@@ -77,12 +78,12 @@ const struct command_option token_options[] = {
      .help = "with new: the name of the token's holder, which the server logs"},
     {.name = "from",
      .value = "FILE",
-     .kind = OPTION_TEXT,
+     .kind = OPTION_PATH,
      .help = "with new or show: use the token in this file\n"
              "[default: GRADFOLD_TOKEN, GRADFOLD_TOKEN_FILE, then the server's root token]"},
     {.name = "identity",
      .value = "DIR",
-     .kind = OPTION_TEXT,
+     .kind = OPTION_PATH,
      .variable = "GRADFOLDD_IDENTITY",
      .help = "directory with the server's key, as given to gradfoldd --identity.\n"
              "With this option, but not with its variable, new ignores GRADFOLD_TOKEN\n"
@@ -203,14 +204,14 @@ static void find_own_folder(char folder[static IDENTITY_PATH_MAX])
 
 bool own_token_read(const struct running_server *server, char text[static TOKEN_TEXT_MAX])
 {
-    const char *given = getenv("GRADFOLDD_IDENTITY");
+    const char *given = setting_text(SETTING_IDENTITY);
     char folder[IDENTITY_PATH_MAX];
     struct token token;
     if (token_of_environment(text, NULL) != CODE_OK || text[0] != '\0')
         return false;
     if (server != NULL)
         snprintf(folder, sizeof folder, "%.1000s/identity", server->directory.server_path);
-    else if (given != NULL && given[0] != '\0')
+    else if (given != NULL)
         snprintf(folder, sizeof folder, "%s", given);
     else
         find_own_folder(folder);

@@ -7,6 +7,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/settings.h"
 #include "lib/op.h"
 #include "link/report.h"
 
@@ -22,18 +23,13 @@ enum {
 
 /* -- Connecting -------------------------------------------------------------------------------- */
 
-/* Returns 0 if GRADFOLD_THREADS is no valid number. */
+_Static_assert((int)SETTING_THREADS_MAX == (int)LANES_MAX, "GRADFOLD_THREADS chooses the lanes");
+
+/* Returns 0 if the options ask for too many threads. */
 static size_t lanes_wanted(const struct comm_group *group, const gf_comm_options *options)
 {
-    const char *variable = getenv("GRADFOLD_THREADS");
-    size_t wanted = options->threads;
+    size_t wanted = options->threads != 0 ? options->threads : setting_number(SETTING_THREADS, 0);
     cpu_set_t cores;
-    if (wanted == 0 && variable != NULL && variable[0] != '\0') {
-        char *end = NULL;
-        wanted = strtoul(variable, &end, 10);
-        if (*end != '\0' || wanted == 0)
-            return 0;
-    }
     if (wanted == 0 && sched_getaffinity(0, sizeof cores, &cores) == 0) {
         const size_t all = (size_t)CPU_COUNT(&cores);
         wanted = all > group->local_size ? (all - group->local_size) / CORES_OF_LANE : 0;
@@ -193,11 +189,13 @@ gf_code shards_init(struct shards *shards, const struct comm_group *group,
     if (options->n_servers > SHARD_SERVERS_MAX ||
         (options->n_servers > 0 && options->servers == NULL))
         wrong = "it can have at most 128 servers";
+    struct error reason;
+    if (settings_check(SETTINGS_OF_COLLECTIVES, &reason) != CODE_OK)
+        return report(error, GF_INVALID_ARGUMENT, "%s", reason.message);
     shards->n_lanes = lanes_wanted(group, options);
     if (shards->n_lanes == 0)
         return report(error, GF_INVALID_ARGUMENT,
-                      "cannot use the number of threads (GRADFOLD_THREADS): it must be 1 to %d",
-                      LANES_MAX);
+                      "cannot use the number of threads: it must be 1 to %d", LANES_MAX);
     if (wrong != NULL)
         return report(error, GF_INVALID_ARGUMENT, "cannot use the servers of '%s': %s", group->name,
                       wrong);

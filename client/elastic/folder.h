@@ -19,12 +19,10 @@
 
 #include "elastic/loop_state.h"
 
-/* `gradfold worker` sets these variables. The first has a hash of the job's secret, which each file
- * gets as metadata. The second exists only under a join command, and has the run that the machine
- * has trained before, or 0. */
-#define SECRET_HASH_VARIABLE "GRADFOLD_WORKER_SECRET_HASH"
-#define JOINED_RUN_VARIABLE  "GRADFOLD_WORKER_JOINED_RUN"
-#define SECRET_HASH_KEY      "secret_hash"
+/* `gradfold worker` sets GRADFOLD_WORKER_SECRET_HASH to a hash of the job's secret, which each file
+ * gets as metadata. GRADFOLD_WORKER_JOINED_RUN exists only under a join command, and has the run that
+ * the machine has trained before, or 0. */
+#define SECRET_HASH_KEY "secret_hash"
 
 /* The metadata of a file that must be equal for all workers of a job. */
 struct spec_metadata {

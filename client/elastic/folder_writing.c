@@ -14,6 +14,7 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
+#include "base/settings.h"
 #include "elastic/folder.h"
 #include "elastic/health_checks.h"
 #include "link/clock.h"
@@ -340,7 +341,7 @@ static const char *stream_file(struct file_stream *stream, const gf_state *state
     stream->result = (struct write_result){.failure = 0};
     folder->has_hung = false;
     folder_describe_spec(job, &metadata);
-    const char *secret_hash = getenv(SECRET_HASH_VARIABLE);
+    const char *secret_hash = setting_text(SETTING_WORKER_SECRET_HASH);
     if (secret_hash != NULL) {
         metadata.pairs[metadata.n++] = SECRET_HASH_KEY;
         metadata.pairs[metadata.n++] = secret_hash;

@@ -13,6 +13,7 @@
 #include <unistd.h>
 
 #include "base/body_hash.h"
+#include "base/settings.h"
 
 enum {
     NEIGHBORS_MAX = 1024 /* any user can bind such a name, so the count needs a bound */
@@ -21,13 +22,12 @@ enum {
 /* `gradfold worker` sets both variables. The directory is different for each command. */
 static uint64_t find_command(uint64_t socket_id, unsigned *n_workers)
 {
-    const char *directory = getenv("GRADFOLD_WORKER_REPORTS");
-    const char *count = getenv("GRADFOLD_WORKER_COUNT");
+    const char *directory = setting_text(SETTING_WORKER_REPORTS);
+    const uint64_t count = setting_number(SETTING_WORKER_COUNT, 0);
     *n_workers = 1;
-    if (directory == NULL || count == NULL)
+    if (directory == NULL || count == 0)
         return socket_id;
-    const unsigned long given = strtoul(count, NULL, 10);
-    *n_workers = (unsigned)MIN(MAX(given, 1), NEIGHBORS_MAX);
+    *n_workers = (unsigned)MIN(count, NEIGHBORS_MAX);
     return xxh3(directory, strlen(directory), 0);
 }
 

@@ -6,10 +6,12 @@
 #include <stdlib.h>
 #include <unistd.h>
 
+#include "base/settings.h"
+
 void worker_report_joined(void)
 {
-    const char *directory = getenv("GRADFOLD_WORKER_REPORTS");
-    const char *number = getenv("GRADFOLD_WORKER_NUMBER");
+    const char *directory = setting_text(SETTING_WORKER_REPORTS);
+    const char *number = setting_text(SETTING_WORKER_NUMBER);
     if (directory == NULL || number == NULL)
         return;
     char path[PATH_MAX];

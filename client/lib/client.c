@@ -5,8 +5,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "access/environment.h"
 #include "access/token.h"
+#include "base/settings.h"
 #include "lib/buffer.h"
 #include "lib/goodbye.h"
 #include "lib/op.h"
@@ -55,15 +55,15 @@ static void client_free(gf_client *client)
     free(client);
 }
 
-static const char *or_variable(const char *given, const char *variable)
+static const char *or_variable(const char *given, enum setting setting)
 {
-    const char *value = given != NULL ? given : getenv(variable);
+    const char *value = given != NULL ? given : setting_text(setting);
     return value != NULL && value[0] != '\0' ? value : NULL;
 }
 
 const char *client_address(const char *given)
 {
-    const char *address = given != NULL ? given : or_variable(NULL, "GRADFOLD_SERVER");
+    const char *address = given != NULL ? given : setting_text(SETTING_SERVER);
     return address != NULL ? address : "127.0.0.1:7433";
 }
 
@@ -74,18 +74,18 @@ static struct link_options options_for_link(const gf_options *o)
         .retry_max_ms = o->retry_max_ms,
         .name = o->name,
         .token = o->token,
-        .traced = is_yes(getenv("GRADFOLD_TRACE")),
+        .traced = setting_is_on(SETTING_TRACE, false),
         .no_shared_memory = o->no_shared_memory,
         .private_server = o->private_server,
     };
     if (o->private_server) /* the credentials of the environment are for other servers */
         return options;
-    options.token = or_variable(o->token, "GRADFOLD_TOKEN");
-    options.token_file = o->token == NULL ? or_variable(NULL, "GRADFOLD_TOKEN_FILE") : NULL;
-    options.insecure = o->insecure || is_yes(getenv("GRADFOLD_INSECURE"));
-    options.ca_file = or_variable(o->ca_file, "GRADFOLD_CA");
-    options.cert_file = or_variable(o->cert_file, "GRADFOLD_CERT");
-    options.key_file = or_variable(o->key_file, "GRADFOLD_KEY");
+    options.token = or_variable(o->token, SETTING_TOKEN);
+    options.token_file = o->token == NULL ? setting_text(SETTING_TOKEN_FILE) : NULL;
+    options.insecure = o->insecure || setting_is_on(SETTING_INSECURE, false);
+    options.ca_file = or_variable(o->ca_file, SETTING_CA);
+    options.cert_file = or_variable(o->cert_file, SETTING_CERT);
+    options.key_file = or_variable(o->key_file, SETTING_KEY);
     return options;
 }
 
@@ -259,6 +259,9 @@ gf_code client_open(const char *address, const gf_options *options, gf_client **
     gf_options known = {0};
     struct servers servers;
     gf_code code = GF_OK;
+    struct error reason;
+    if (settings_check(SETTINGS_OF_CLIENT, &reason) != CODE_OK)
+        return report(error, GF_INVALID_ARGUMENT, "%s", reason.message);
     const char *wrong = servers_read(address, &servers);
     if (wrong != NULL)
         return report(error, GF_INVALID_ARGUMENT, "cannot use address '%.300s': %s", address,

@@ -10,6 +10,7 @@
 #include <unistd.h>
 
 #include "access/environment.h"
+#include "base/settings.h"
 #include "link/clock.h"
 #include "link/http_proxy.h"
 #include "link/keep_alive.h"
@@ -29,13 +30,9 @@ enum {
 
 static enum link_lossless lossless_setting(void)
 {
-    const char *text = getenv("GRADFOLD_LOSSLESS");
-    if (text == NULL)
-        return LINK_LOSSLESS_REMOTE;
-    if (strcmp(text, "0") == 0 || strcmp(text, "off") == 0 || strcmp(text, "false") == 0 ||
-        strcmp(text, "no") == 0)
+    if (setting_is(SETTING_LOSSLESS, "off"))
         return LINK_LOSSLESS_OFF;
-    return strcmp(text, "tunnel") == 0 ? LINK_LOSSLESS_TUNNEL : LINK_LOSSLESS_REMOTE;
+    return setting_is(SETTING_LOSSLESS, "tunnel") ? LINK_LOSSLESS_TUNNEL : LINK_LOSSLESS_REMOTE;
 }
 
 /* Only TLS may pass through a proxy. The ranks of a private server reach each other directly. */

@@ -13,7 +13,7 @@ import cffi
 HERE = Path(__file__).resolve().parent
 INCLUDE = HERE.parents[1] / "include" / "gradfold"
 # Each header uses earlier ones.
-HEADERS = ("types.h", "job.h", "gradfold.h", "communicator.h", "elastic.h", "member.h")
+HEADERS = ("types.h", "job.h", "gradfold.h", "communicator.h", "elastic.h", "member.h", "setting.h")
 OUTPUT = HERE / "gradfold" / "_client" / "_bindings.py"
 PREAMBLE = """\
 # Do not edit. Run client/python/generate_bindings.py instead.

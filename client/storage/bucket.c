@@ -15,6 +15,8 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "base/settings.h"
+
 __asm__(".pushsection .rodata\nbucket_helper_start:\n.incbin \"" BUCKET_HELPER_FILE
         "\"\nbucket_helper_end:\n.popsection\n");
 extern const char bucket_helper_start[] __attribute__((visibility("hidden")));
@@ -432,12 +434,14 @@ static const char *objection_to_url(const char *url)
 struct bucket *bucket_open(const char *url, const struct storage_options *options,
                            struct error *error)
 {
-    const char *objection = objection_to_url(url), *python = getenv(PYTHON_VARIABLE);
+    const char *objection = objection_to_url(url), *python = setting_text(SETTING_PYTHON);
     if (objection != NULL) {
         error_set(error, CODE_INVALID_ARGUMENT, "%s", objection);
         return NULL;
     }
-    if (python == NULL || python[0] == '\0')
+    if (settings_check(SETTINGS_OF_BUCKET, error) != CODE_OK)
+        return NULL;
+    if (python == NULL)
         python = options->python != NULL ? options->python : "python3";
     struct bucket *bucket = malloc(sizeof *bucket + strlen(python) + 1);
     if (bucket == NULL) {

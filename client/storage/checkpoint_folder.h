@@ -23,8 +23,6 @@
 
 #include "storage/storage.h"
 
-#define CHECKPOINT_DIR_VARIABLE "GRADFOLD_CHECKPOINT_DIR"
-
 enum folder_file_kind {
     FILE_STEP,
     FILE_LAST,

@@ -1,16 +1,16 @@
 #include "access/environment.h"
 
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
+#include <stddef.h>
+
+#include "base/settings.h"
 
 enum code token_of_environment(char text[static TOKEN_TEXT_MAX], struct error *error)
 {
-    const char *given = getenv("GRADFOLD_TOKEN");
-    const char *file = getenv("GRADFOLD_TOKEN_FILE");
+    const char *given = setting_text(SETTING_TOKEN);
+    const char *file = setting_text(SETTING_TOKEN_FILE);
     text[0] = '\0';
-    if (given == NULL || given[0] == '\0')
-        return file != NULL && file[0] != '\0' ? token_read(file, text, error) : CODE_OK;
+    if (given == NULL)
+        return file != NULL ? token_read(file, text, error) : CODE_OK;
     token_extract(given, text);
     if (text[0] == '\0')
         return error_set(error, CODE_INVALID_ARGUMENT,
@@ -20,14 +20,8 @@ enum code token_of_environment(char text[static TOKEN_TEXT_MAX], struct error *e
 
 const char *http_proxy_of_environment(void)
 {
-    const char *url = getenv("https_proxy");
+    const char *url = system_variable("https_proxy");
     if (url == NULL)
-        url = getenv("HTTPS_PROXY");
+        url = system_variable("HTTPS_PROXY");
     return url != NULL && url[0] != '\0' ? url : NULL;
-}
-
-bool is_yes(const char *text)
-{
-    return text != NULL && (strcmp(text, "1") == 0 || strcmp(text, "on") == 0 ||
-                            strcmp(text, "true") == 0 || strcmp(text, "yes") == 0);
 }

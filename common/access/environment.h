@@ -8,6 +8,3 @@ MUST_USE enum code token_of_environment(char text[static TOKEN_TEXT_MAX], struct
 
 /* The value of https_proxy, or else of HTTPS_PROXY. NULL: neither is set. */
 const char *http_proxy_of_environment(void);
-
-/* Is the value of a variable, such as GRADFOLD_INSECURE, one of 1, on, true and yes? NULL: no. */
-bool is_yes(const char *text);

@@ -1,90 +1,12 @@
 #include "base/command_line.h"
 
-#include <inttypes.h>
 #include <stdarg.h>
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/error.h"
 #include "base/must.h"
 
-/* -- Numbers in texts -- */
-
-struct number_unit {
-    const char *name;
-    uint64_t factor;
-};
-
-/* --help prints the first name of a unit. */
-static const struct number_unit count_units[] = {{"", 1}, {NULL, 0}};
-static const struct number_unit byte_units[] = {
-    {"TiB", UINT64_C(1) << 40},
-    {"T", UINT64_C(1) << 40},
-    {"GiB", 1 << 30},
-    {"G", 1 << 30},
-    {"MiB", 1 << 20},
-    {"M", 1 << 20},
-    {"KiB", 1 << 10},
-    {"K", 1 << 10},
-    {"", 1},
-    {NULL, 0},
-};
-static const struct number_unit time_units[] = {{"d", 86400000}, {"h", 3600000}, {"m", 60000},
-                                                {"s", 1000},     {"ms", 1},      {NULL, 0}};
-
-static const struct number_unit *units_of(enum option_kind kind)
-{
-    return kind == OPTION_BYTES ? byte_units : kind == OPTION_TIME ? time_units : count_units;
-}
-
-bool text_to_number(enum option_kind kind, const char *text, uint64_t *number)
-{
-    const struct number_unit *units = units_of(kind);
-    size_t digits = strspn(text, "0123456789");
-    uint64_t n = 0;
-    for (size_t i = 0; i < digits; i++) {
-        if (__builtin_mul_overflow(n, 10, &n) ||
-            __builtin_add_overflow(n, (uint64_t)(text[i] - '0'), &n))
-            return false;
-    }
-    while (units->name != NULL && strcmp(units->name, text + digits) != 0)
-        units++;
-    if (digits == 0 || units->name == NULL || __builtin_mul_overflow(n, units->factor, &n))
-        return false;
-    *number = n;
-    return true;
-}
-
-int text_to_word(const char *text, const char *const *words)
-{
-    for (int i = 0; words[i] != NULL; i++) {
-        if (strcmp(text, words[i]) == 0)
-            return i;
-    }
-    return -1;
-}
-
-/* Writes the number in the largest unit that leaves no rest: "2GiB", "90s". */
-static const char *number_text(enum option_kind kind, uint64_t number, char out[static 32])
-{
-    const struct number_unit *unit = units_of(kind);
-    while (number % unit->factor != 0 || (number == 0 && unit[1].name != NULL))
-        unit++;
-    snprintf(out, 32, "%" PRIu64 "%s", number / unit->factor, unit->name);
-    return out;
-}
-
 /* -- Mistakes -- */
-
-/* Copies the text without control characters. Cuts long texts. */
-static const char *printable(const char *text, char out[static 72])
-{
-    size_t n = 0;
-    for (; text[n] != '\0' && n < 68; n++)
-        out[n] = text[n] < ' ' || text[n] > '~' ? '?' : text[n];
-    memcpy(out + n, text[n] == '\0' ? "" : "...", text[n] == '\0' ? 1 : 4);
-    return out;
-}
 
 static enum command_line_outcome line_is_wrong(struct command_line *line, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
@@ -95,7 +17,6 @@ static enum command_line_outcome line_is_wrong(struct command_line *line, const 
     va_start(args, format);
     vsnprintf(line->error, sizeof line->error, format, args);
     va_end(args);
-    error_hide_tokens(line->error);
     return COMMAND_LINE_WRONG;
 }
 
@@ -128,11 +49,11 @@ bool text_resembles(const char *typed, const char *word)
 
 static enum command_line_outcome unknown_option(struct command_line *line, const char *argument)
 {
-    char shown[72];
+    char shown[OPTION_SHOWN_MAX];
     char name[32] = "";
     if (argument[1] == '-')
         snprintf(name, sizeof name, "%.*s", (int)strcspn(argument + 2, "="), argument + 2);
-    printable(argument, shown);
+    option_text_shown(argument, shown);
     for (const struct command_option *option = line->options; option->name != NULL; option++) {
         if (text_resembles(name, option->name))
             return line_is_wrong(line, "unknown option '%s'; did you mean --%s?", shown,
@@ -144,95 +65,45 @@ static enum command_line_outcome unknown_option(struct command_line *line, const
 enum command_line_outcome command_line_refuse(struct command_line *line, const char *name,
                                               const char *text, const char *why)
 {
-    char shown[72];
+    char shown[OPTION_SHOWN_MAX];
     const char *variable = command_line_value(line, name)->source;
     return line_is_wrong(line, "cannot use %s%s '%s': %s", variable == NULL ? "--" : "",
-                         variable == NULL ? name : variable, printable(text, shown), why);
+                         variable == NULL ? name : variable, option_text_shown(text, shown), why);
 }
 
 enum command_line_outcome command_line_unexpected(struct command_line *line, int operand)
 {
-    char shown[72];
+    char shown[OPTION_SHOWN_MAX];
     return line_is_wrong(line, "unexpected argument '%s'; --help shows what is accepted",
-                         printable(line->operands[operand], shown));
+                         option_text_shown(line->operands[operand], shown));
+}
+
+enum command_line_outcome command_line_check_path(struct command_line *line, int operand,
+                                                  const char *name)
+{
+    const struct command_option path = {.kind = OPTION_PATH, .value = name};
+    struct option_value value;
+    char shown[OPTION_SHOWN_MAX];
+    char why[OPTION_REASON_MAX];
+    if (option_parse(&path, line->operands[operand], &value, why))
+        return COMMAND_LINE_READ;
+    return line_is_wrong(line, "cannot use %s '%s': %s", name,
+                         option_text_shown(line->operands[operand], shown), why);
 }
 
 /* -- Values -- */
-
-static const char *const switch_words[] = {"off", "on", "false", "true", "no",
-                                           "yes", "0",  "1",     NULL};
-
-/* Writes "expected a size from 1MiB to 4GiB". */
-static void describe_expected(const struct command_option *option, char out[static 256])
-{
-    static const char *const things[] = {[OPTION_COUNT] = "whole number",
-                                         [OPTION_BYTES] = "size",
-                                         [OPTION_TIME] = "time with its unit,"};
-    char min[32];
-    char max[32];
-    switch (option->kind) {
-    case OPTION_SWITCH:
-        snprintf(out, 256, "expected on or off");
-        return;
-    case OPTION_WORD:
-        out[0] = '\0';
-        for (const char *const *word = option->words; *word != NULL; word++) {
-            size_t n = strlen(out);
-            snprintf(out + n, 256 - n, "%s%s",
-                     n == 0            ? "expected "
-                     : word[1] == NULL ? " or "
-                                       : ", ",
-                     *word);
-        }
-        return;
-    case OPTION_COUNT:
-    case OPTION_BYTES:
-    case OPTION_TIME:
-        snprintf(out, 256, "expected a %s from %s", things[option->kind],
-                 number_text(option->kind, option->min, min));
-        if (option->max < UINT64_MAX - 1)
-            snprintf(out + strlen(out), 256 - strlen(out), " to %s",
-                     number_text(option->kind, option->max, max));
-        return;
-    default:
-        snprintf(out, 256, "expected %s", option->value);
-    }
-}
-
-static bool option_accepts(const struct command_option *option, const char *text, uint64_t *number)
-{
-    int word;
-    switch (option->kind) {
-    case OPTION_SWITCH:
-        word = text_to_word(text, switch_words);
-        *number = (uint64_t)word % 2;
-        return word >= 0;
-    case OPTION_WORD:
-        word = text_to_word(text, option->words);
-        *number = (uint64_t)word;
-        return word >= 0;
-    case OPTION_COUNT:
-    case OPTION_BYTES:
-    case OPTION_TIME:
-        return text_to_number(option->kind, text, number) && *number >= option->min &&
-               *number <= option->max;
-    default:
-        return text[0] != '\0';
-    }
-}
 
 static enum command_line_outcome set_value(struct command_line *line,
                                            const struct command_option *option, const char *text,
                                            const char *variable)
 {
     struct option_value *value = &line->values[option - line->options];
-    char why[256];
-    *value = (struct option_value){.text = text, .source = variable};
-    line->given[line->n_given++] = (struct option_given){.option = option, .text = text};
-    if (option_accepts(option, text, &value->number))
-        return COMMAND_LINE_READ;
-    describe_expected(option, why);
-    return command_line_refuse(line, option->name, text, why);
+    char why[OPTION_REASON_MAX];
+    *value = (struct option_value){.source = variable};
+    if (!option_parse(option, text, value, why))
+        return command_line_refuse(line, option->name, option->is_secret ? "..." : text, why);
+    line->given[line->n_given++] = (struct option_given){.option = option, .text = value->text};
+    return COMMAND_LINE_READ;
 }
 
 /* -- Reading -- */
@@ -371,10 +242,10 @@ const char *command_line_next(const struct command_line *line, const char *name,
 void command_line_help(FILE *out, const struct command_option *options)
 {
     for (const struct command_option *o = options; o->name != NULL; o++) {
-        char number[32];
+        char number[OPTION_NUMBER_MAX];
         const char *fallback = o->default_text != NULL ? o->default_text
                                : o->default_number != 0
-                                   ? number_text(o->kind, o->default_number, number)
+                                   ? option_number_text(o->kind, o->default_number, number)
                                    : NULL;
         if (o->heading != NULL)
             fprintf(out, "\n%s\n", o->heading);

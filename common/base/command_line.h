@@ -11,30 +11,7 @@
 #include <stdint.h>
 #include <stdio.h>
 
-enum option_kind {
-    OPTION_SWITCH, /* --name, --name=on or --name=off */
-    OPTION_TEXT,
-    OPTION_WORD,  /* one of `words` */
-    OPTION_COUNT, /* a whole number */
-    OPTION_BYTES, /* 4096, 64KiB, 4GiB */
-    OPTION_TIME,  /* 500ms, 10s, 5m, 1h */
-    OPTION_PRINT, /* --help and --version: options after it are not read */
-};
-
-/* A table ends with an option without a name. */
-struct command_option {
-    const char *name; /* the option's name, without dashes */
-    char letter;      /* the short form, such as 'h'; 0: none */
-    enum option_kind kind;
-    const char *value;        /* the name of the value in --help; NULL: the option has no value */
-    const char *help;         /* lines, separated by \n */
-    const char *heading;      /* begins a new group of options in --help; NULL: none */
-    const char *variable;     /* environment variable; NULL: none */
-    const char *default_text; /* default of a text or a word; NULL: none */
-    uint64_t default_number;  /* default of a count, a size or a time; 0: none */
-    uint64_t min, max;        /* range of a count, a size or a time */
-    const char *const *words; /* the values of an OPTION_WORD; ends with NULL */
-};
+#include "base/option_value.h"
 
 enum {
     COMMAND_LINE_OPTIONS_MAX = 40,
@@ -44,12 +21,7 @@ enum {
 /* Texts are borrowed from argv, the environment and the table. */
 struct command_line {
     const struct command_option *options;
-    struct option_value {
-        const char *text;   /* NULL: the option has no value */
-        const char *source; /* the variable that gave the value; NULL: another source */
-        uint64_t number;    /* the count, bytes, milliseconds, index of the word, or 1 for on */
-        bool is_default;    /* neither the command line nor a variable has given a value */
-    } values[COMMAND_LINE_OPTIONS_MAX];
+    struct option_value values[COMMAND_LINE_OPTIONS_MAX];
     struct option_given {
         const struct command_option *option;
         const char *text;
@@ -90,15 +62,12 @@ enum command_line_outcome command_line_refuse(struct command_line *line, const c
 /* Writes the error for an operand that the program does not take into line->error. */
 enum command_line_outcome command_line_unexpected(struct command_line *line, int operand);
 
+/* Checks that an operand is a path, as an OPTION_PATH does. name: what --help calls the operand. */
+enum command_line_outcome command_line_check_path(struct command_line *line, int operand,
+                                                  const char *name);
+
 /* Prints the options, their variables and defaults. */
 void command_line_help(FILE *out, const struct command_option *options);
-
-/* Reads a number as options of this kind do: OPTION_COUNT, OPTION_BYTES or OPTION_TIME. Returns
- * false, and leaves *number as it is, if the text is anything else. */
-bool text_to_number(enum option_kind kind, const char *text, uint64_t *number);
-
-/* The index of the text in words, which end with NULL; -1: none. */
-int text_to_word(const char *text, const char *const *words);
 
 /* Did the user mean `word` when typing `typed`? */
 bool text_resembles(const char *typed, const char *word);

@@ -17,12 +17,13 @@
 #include <unistd.h>
 
 #include "base/folders.h"
+#include "base/settings.h"
 
 bool identity_default(char path[static IDENTITY_PATH_MAX])
 {
-    const char *systemd = getenv("STATE_DIRECTORY");
-    const char *state = getenv("XDG_STATE_HOME");
-    const char *home = getenv("HOME");
+    const char *systemd = system_variable("STATE_DIRECTORY");
+    const char *state = system_variable("XDG_STATE_HOME");
+    const char *home = system_variable("HOME");
     int n = -1;
     if (systemd && systemd[0] == '/')
         n = snprintf(path, IDENTITY_PATH_MAX, "%.*s", (int)strcspn(systemd, ":"), systemd);

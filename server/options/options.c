@@ -20,6 +20,7 @@ const struct command_option options_table[] = {
     {.name = "listen",
      .value = "ADDR:PORT",
      .kind = OPTION_TEXT,
+     .can_be_off = true,
      .help = "accept workers on this address. For up to 16 addresses, repeat the\n"
              "option or separate them by commas. 'off' accepts workers only on --unix.\n"
              "Port 0 chooses a free port. If the first address has port 0, the server\n"
@@ -30,6 +31,7 @@ const struct command_option options_table[] = {
     {.name = "admin",
      .value = "ADDR:PORT",
      .kind = OPTION_TEXT,
+     .can_be_off = true,
      .help = "an extra address for Prometheus and browsers, which serves the\n"
              "dashboard, /healthz, /readyz, /metrics and /v1/jobs over HTTP. 'off'\n"
              "opens no extra address. The addresses of --listen serve these pages, too",
@@ -38,13 +40,15 @@ const struct command_option options_table[] = {
     {.name = "admin-key",
      .value = "KEY",
      .kind = OPTION_TEXT,
+     .is_secret = true,
      .help = "on the address of --admin, answer only requests whose path starts with\n"
              "/KEY. Such requests need neither HTTPS nor a token. Prefer the\n"
              "environment variable, because other users can read a command line",
      .variable = "GRADFOLDD_ADMIN_KEY"},
     {.name = "unix",
      .value = "PATH",
-     .kind = OPTION_TEXT,
+     .kind = OPTION_PATH,
+     .can_be_off = true,
      .help = "also accept workers on this Unix socket, which lets workers on this\n"
              "machine share memory with the server instead of sending tensors. 'off'\n"
              "disables the socket\n"
@@ -58,7 +62,7 @@ const struct command_option options_table[] = {
      .variable = "GRADFOLDD_UNIX_MODE"},
     {.name = "port-file",
      .value = "PATH",
-     .kind = OPTION_TEXT,
+     .kind = OPTION_PATH,
      .help = "write the server's addresses to this file as soon as workers can connect",
      .variable = "GRADFOLDD_PORT_FILE"},
     {.name = "insecure",
@@ -79,26 +83,26 @@ const struct command_option options_table[] = {
      .variable = "GRADFOLDD_LOCAL"},
     {.name = "identity",
      .value = "DIR",
-     .kind = OPTION_TEXT,
+     .kind = OPTION_PATH,
      .help = "directory that stores the server's key and root token. The server\n"
              "creates them when it first starts\n"
              "[default: $STATE_DIRECTORY or ~/.local/state/gradfold]",
      .variable = "GRADFOLDD_IDENTITY"},
     {.name = "tls-cert",
      .value = "FILE",
-     .kind = OPTION_TEXT,
+     .kind = OPTION_PATH,
      .help = "use the certificate chain in this PEM file instead of the server's own\n"
              "certificate. The server reloads the file when it changes",
      .variable = "GRADFOLDD_TLS_CERT"},
     {.name = "tls-key",
      .value = "FILE",
-     .kind = OPTION_TEXT,
+     .kind = OPTION_PATH,
      .help = "file with the private key for --tls-cert\n"
              "[default: the file of --tls-cert]",
      .variable = "GRADFOLDD_TLS_KEY"},
     {.name = "tls-client-ca",
      .value = "FILE",
-     .kind = OPTION_TEXT,
+     .kind = OPTION_PATH,
      .help = "accept client certificates instead of tokens, if they were issued by a\n"
              "certificate authority in this file",
      .variable = "GRADFOLDD_TLS_CLIENT_CA"},
@@ -122,7 +126,8 @@ const struct command_option options_table[] = {
      .variable = "GRADFOLDD_JOB_TIMEOUT"},
     {.name = "state-dir",
      .value = "PATH",
-     .kind = OPTION_TEXT,
+     .kind = OPTION_PATH,
+     .can_be_off = true,
      .help = "store jobs, pushes and sums in this directory, so that they survive a\n"
              "restart of the server and a loss of power. With 'off', jobs are lost\n"
              "when the server stops\n"
@@ -290,7 +295,7 @@ static bool copy_path(const struct command_line *line, const char *name, char *p
 {
     const char *text = command_line_text(line, name);
     size_t n = text == NULL ? 0 : strlen(text);
-    if (n >= room || (text != NULL && strchr(text, '\n') != NULL))
+    if (n >= room)
         return false;
     memcpy(path, text == NULL ? "" : text, n + 1);
     return true;
@@ -370,7 +375,7 @@ static enum command_line_outcome read_texts(struct command_line *line, struct se
     const char *mode = command_line_text(line, "unix-mode");
     if (!copy_path(line, "unix", o->unix_path, sizeof o->unix_path))
         return command_line_refuse(line, "unix", command_line_text(line, "unix"),
-                                   "expected a path of at most 107 bytes without line feeds");
+                                   "expected a path of at most 107 bytes");
     o->unix_is_default = o->is_private || command_line_text(line, "unix") == NULL;
     if (strcmp(o->unix_path, "off") == 0)
         o->unix_path[0] = '\0';
@@ -383,7 +388,7 @@ static enum command_line_outcome read_texts(struct command_line *line, struct se
     for (size_t i = 0; i < sizeof paths / sizeof *paths; i++)
         if (!copy_path(line, paths[i].name, paths[i].path, OPTIONS_PATH_MAX))
             return command_line_refuse(line, paths[i].name, command_line_text(line, paths[i].name),
-                                       "expected a path of at most 1023 bytes without line feeds");
+                                       "expected a path of at most 1023 bytes");
     if (!copy_path(line, "admin-key", o->admin_key, sizeof o->admin_key) ||
         o->admin_key[strspn(o->admin_key, "0123456789abcdef")] != '\0' ||
         (o->admin_key[0] && strlen(o->admin_key) < 32)) /* a short key could be guessed */

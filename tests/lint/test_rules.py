@@ -2,12 +2,25 @@
 
 import unittest
 
-from rules import layers, registered, version
+from rules import layers, registered, variables, version
 from rules.source import Source
 
 
 def rules_fired(rule, path, body, **more):
     return [f.rule for f in rule(Source(path, body, **more))]
+
+
+class Variables(unittest.TestCase):
+    def test_only_the_table_reads_variables(self):
+        for path, body, fires in (
+            ("client/lib/a.c", 'text = getenv("GRADFOLD_A");', True),
+            ("client/python/gradfold/a.py", "os.environ.get(env.JOB)", True),
+            ("client/python/gradfold/a.py", 'os.getenv("GRADFOLD_A")', True),
+            ("client/python/gradfold/a.py", 'os.environ.get("MASTER_ADDR")', False),
+            ("common/base/settings.c", "getenv(name)", False),
+            ("tests/unit/a.c", "getenv(name)", False),
+        ):
+            self.assertEqual(bool(rules_fired(variables.one_table_of_variables, path, body)), fires)
 
 
 class IncludeDirection(unittest.TestCase):

@@ -5,9 +5,13 @@ import subprocess
 
 import pytest
 from harness import BUILD, ROOT
-from rules import layers, named_tests, registered, source, version
+from rules import layers, named_tests, registered, source, variables, version
 
-OF_A_FILE = (layers.include_direction, registered.registered_cases)
+OF_A_FILE = (
+    layers.include_direction,
+    registered.registered_cases,
+    variables.one_table_of_variables,
+)
 OF_THE_TREE = (registered.registered_tests, registered.unique_test_modules, version.version_copies)
 
 

@@ -77,6 +77,7 @@ MAY_SEE = {
         "base/command_line.h",
         "base/error.h",
         "base/servers.h",
+        "base/settings.h",
         "base/stored_format.h",
         "base/utf8.h",
     },

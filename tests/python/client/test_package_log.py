@@ -13,7 +13,6 @@ def logger(monkeypatch):
     """The package's logger, which gets its settings back after the test."""
     package = logging.getLogger("gradfold")
     level = package.level
-    monkeypatch.delenv("GRADFOLD_LOG_LEVEL", raising=False)
     monkeypatch.setattr(package, "handlers", [])
     monkeypatch.setattr(package, "propagate", True)
     yield package
@@ -26,10 +25,9 @@ def test_a_name_with_control_characters_stays_in_its_line(logger, capsys):
     assert capsys.readouterr().err == "gradfold: worker a\\nb\\tc has joined\n"
 
 
-@pytest.mark.parametrize("setting, lines", [("debug", 3), ("warning", 1), ("unknown", 2)])
-def test_a_variable_sets_the_level(logger, capsys, monkeypatch, setting, lines):
-    monkeypatch.setenv("GRADFOLD_LOG_LEVEL", setting)
-    log.log_to_stderr("gradfold")
+@pytest.mark.parametrize("setting, lines", [("debug", 3), ("warning", 1), ("info", 2)])
+def test_the_level_hides_lines(logger, capsys, setting, lines):
+    log.log_to_stderr("gradfold", setting)
     for level in logging.DEBUG, logging.INFO, logging.WARNING:
         logger.log(level, "a line")
     assert len(capsys.readouterr().err.splitlines()) == lines

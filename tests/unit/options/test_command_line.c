@@ -1,3 +1,4 @@
+/* Tests command_line.c, option_value.c. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -49,8 +50,17 @@ static void bytes_take_suffixes_of_1024(void **state)
     assert_true(text_to_number(OPTION_BYTES, "4GiB", &n) && n == UINT64_C(4) << 30);
     assert_true(text_to_number(OPTION_BYTES, "1T", &n) && n == UINT64_C(1) << 40);
     assert_true(text_to_number(OPTION_BYTES, "16777215TiB", &n) && n == UINT64_C(16777215) << 40);
-    static const char *const nonsense[] = {"K",   "1k",    "1KB", "1 K",     "1.5G",       "-1K",
-                                           "1KK", "1KiB ", "1B",  "1GiBfoo", "16777216TiB"};
+    static const char *const two_gib[] = {"2g",   "2Gi",   "2GB",  "2gb",        "2gib",
+                                          "2 GB", "2048m", "2.0G", "2147483648b"};
+    for (size_t i = 0; i < sizeof two_gib / sizeof *two_gib; i++)
+        assert_true(text_to_number(OPTION_BYTES, two_gib[i], &n) && n == UINT64_C(2) << 30);
+    assert_true(text_to_number(OPTION_BYTES, "1.5GiB", &n) && n == UINT64_C(3) << 29);
+    assert_true(text_to_number(OPTION_BYTES, "0.1k", &n) && n == 102);
+    assert_true(text_to_number(OPTION_BYTES, "1Pi", &n) && n == UINT64_C(1) << 50);
+    assert_true(text_to_number(OPTION_BYTES, "1.29e8", &n) && n == 129000000);
+    static const char *const nonsense[] = {"K",    "1.5",   "1.G",     ".5G",        "1,5G", "-1K",
+                                           "1KK",  "1KiB ", "1 ",      "1i",         "1bi",  "1e",
+                                           "1e19", "1Gbi",  "1GiBfoo", "16777216TiB"};
     n = 42;
     for (size_t i = 0; i < sizeof nonsense / sizeof *nonsense; i++) {
         if (text_to_number(OPTION_BYTES, nonsense[i], &n))
@@ -67,6 +77,7 @@ static void durations_need_their_unit(void **state)
     assert_true(text_to_number(OPTION_TIME, "60s", &ms) && ms == 60000);
     assert_true(text_to_number(OPTION_TIME, "5m", &ms) && ms == 300000);
     assert_true(text_to_number(OPTION_TIME, "2h", &ms) && ms == 7200000);
+    assert_true(text_to_number(OPTION_TIME, "1.5h", &ms) && ms == 5400000);
     assert_false(text_to_number(OPTION_TIME, "60", &ms));
     assert_false(text_to_number(OPTION_TIME, "60 s", &ms));
     assert_true(text_to_number(OPTION_TIME, "1d", &ms) && ms == 86400000);

@@ -90,7 +90,7 @@ static void invalid_words(void **state)
     (void)state;
     REFUSED("--kernels 'sse': expected auto, scalar, avx2 or avx512", "--kernels", "sse");
     REFUSED("error, warn, info or debug", "--log-level", "trace");
-    REFUSED("'INFO'", "--log-level", "INFO");
+    REFUSED("'INFO'", "--log-level", "INFOS");
     REFUSED("text or json", "--log-format", "xml");
     REFUSED("--admin 'on': expected", "--admin", "on");
     REFUSED("--admin-key '...': expected 32 to 64 of 0-9 and a-f", "--admin-key",
@@ -153,7 +153,7 @@ static void variables_are_named_in_the_message(void **state)
         {"GRADFOLDD_LOCAL=shut", "GRADFOLDD_LOCAL 'shut': expected open or token"},
         {"GRADFOLDD_INSECURE=2", "GRADFOLDD_INSECURE '2': expected on or off"},
         {"GRADFOLDD_PORT_FILE=", "GRADFOLDD_PORT_FILE '': expected PATH"},
-        {"GRADFOLDD_LOG_FORMAT=j\nson", "GRADFOLDD_LOG_FORMAT 'j?son': expected text or json"},
+        {"GRADFOLDD_LOG_FORMAT=j\nson", "GRADFOLDD_LOG_FORMAT 'j?son': it contains a line break"},
     };
     for (size_t i = 0; i < sizeof cases / sizeof *cases; i++) {
         const char *const variables[] = {cases[i].variable, NULL};

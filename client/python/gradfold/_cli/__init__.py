@@ -9,6 +9,7 @@ import signal
 import sys
 
 from gradfold._cli.errors import CommandError, ExitStatus, Terminated
+from gradfold._util import env
 from gradfold._util.log import log_to_stderr
 from gradfold._version import VERSION
 
@@ -48,6 +49,7 @@ def _run_command(name: str, arguments: list[str]) -> int:
     try:
         from gradfold import errors
         from gradfold._cli import join_command, worker
+        from gradfold._client import environment
     except ImportError as error:
         sys.exit(
             f"gradfold {name}: cannot load the package gradfold in '{sys.executable}': {error}. "
@@ -56,7 +58,7 @@ def _run_command(name: str, arguments: list[str]) -> int:
     # gradfoldd and gradfoldctl are installed beside this script.
     scripts = os.path.dirname(os.path.realpath(sys.argv[0]))
     os.environ["PATH"] = os.pathsep.join([*os.get_exec_path(), scripts])
-    log_to_stderr(f"gradfold {name}")
+    log_to_stderr(f"gradfold {name}")  # a wrong level is reported in the log, too
     for number in _ENDING_SIGNALS:
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, _interrupt)
@@ -66,7 +68,11 @@ def _run_command(name: str, arguments: list[str]) -> int:
         "token": join_command.print_token,
     }
     try:
+        log_to_stderr(f"gradfold {name}", environment.text(env.LOG_LEVEL) or "info")
         return commands[name](arguments)
+    except environment.WrongSetting as error:
+        logger.error("%s", error)
+        return ExitStatus.USAGE
     except Terminated:
         return ExitStatus.TERMINATED
     except KeyboardInterrupt:

@@ -45,7 +45,8 @@ class JobDirectory:
 
 
 def state_home() -> Path:
-    return Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))
+    given = os.environ.get("XDG_STATE_HOME", "")  # its specification ignores a relative path
+    return Path(given if os.path.isabs(given) else os.path.expanduser("~/.local/state"))
 
 
 def default(job: str) -> Path:

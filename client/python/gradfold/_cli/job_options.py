@@ -5,18 +5,13 @@ of them can lack an option.
 """
 
 import argparse
-import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import NamedTuple
 
+from gradfold._cli.arguments import checked_like
+from gradfold._client import environment
 from gradfold._elastic import folder
 from gradfold._util import env
-
-
-def _count(text: str) -> int:
-    if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"needs a whole number of at least 1, not '{text}'")
-    return int(text)
 
 
 class _Option(NamedTuple):
@@ -24,9 +19,11 @@ class _Option(NamedTuple):
     variable: str
     metavar: str
     help: str
-    convert: Callable[[str], object] = str
-    choices: Sequence[str] | None = None
+    convert: Callable[[str], str] = str  # is applied to a valid value
     default: str | None = None  # the join command omits this value
+
+    def parse(self, text: str) -> str:
+        return self.convert(checked_like(self.variable, text)) if text else ""
 
     def value_in(self, args: argparse.Namespace) -> object:
         return getattr(args, self.flag.removeprefix("--").replace("-", "_"))
@@ -47,7 +44,6 @@ _OPTIONS = (
         "STEPS",
         "number of steps between checkpoints [default: chosen so that saving takes about 5 %% of "
         "the time]",
-        _count,
     ),
     _Option(
         "--rounding",
@@ -55,7 +51,6 @@ _OPTIONS = (
         "MODE",
         "off, fine or coarse. The last two round the gradients, so that fewer bytes cross a slow "
         "link [default: off]",
-        choices=("off", "coarse", "fine"),
         default="off",
     ),
     _Option(
@@ -65,7 +60,6 @@ _OPTIONS = (
         "number of parts into which a step of a Trainer or of Steps is divided. A worker adds up "
         "the batches of a part on its GPU, and pushes their sum once [default: at most 16 for a "
         "Trainer, 4 with --local-steps, and one for each batch of Steps]",
-        _count,
     ),
     _Option(
         "--local-steps",
@@ -73,7 +67,6 @@ _OPTIONS = (
         "H",
         "train a Trainer's model for H steps on each worker between two exchanges, which helps on "
         "slow links. This changes the result of the training [default: 1]",
-        _count,
     ),
     _Option(
         "--non-finite",
@@ -82,7 +75,6 @@ _OPTIONS = (
         "what happens if a gradient contains a NaN or an infinity. With reject, its worker exits "
         "with an error. With propagate, the value reaches the sum, which suits a script that skips "
         "such steps itself [default: reject]",
-        choices=("reject", "propagate"),
         default="reject",
     ),
 )
@@ -92,9 +84,8 @@ def add_to(parser: argparse.ArgumentParser) -> None:
     for option in _OPTIONS:
         parser.add_argument(
             option.flag,
-            default=os.environ.get(option.variable) or option.default,
-            type=option.convert,
-            choices=option.choices,
+            default=environment.text(option.variable) or option.default,
+            type=option.parse,
             metavar=option.metavar,
             help=f"{option.help} [environment: {option.variable}]",
         )

@@ -18,6 +18,7 @@ from pathlib import Path
 from gradfold._cli import job_directory, stored_format
 from gradfold._cli.errors import CommandError, ExitStatus
 from gradfold._cli.record import Record, unique
+from gradfold._client import environment
 from gradfold._util import env, programs
 
 _CHARACTERS_MIN = 32
@@ -31,6 +32,8 @@ _JOINED_RUN_VARIABLE = "GRADFOLD_WORKER_JOINED_RUN"
 def take_from_environment() -> str | None:
     """Returns $GRADFOLD_SECRET, and removes it, so that no child inherits it."""
     secret = os.environ.pop(env.SECRET, "").strip()
+    if secret:
+        environment.parse(env.SECRET, secret, env.SECRET)
     if secret and (len(secret) < _CHARACTERS_MIN or not secret.isprintable()):
         raise CommandError(
             f"cannot use {env.SECRET}: it needs at least {_CHARACTERS_MIN} printable characters. "

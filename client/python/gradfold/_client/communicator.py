@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple
 from numpy.typing import NDArray
 
 from gradfold import errors
-from gradfold._client import interrupt
+from gradfold._client import environment, interrupt
 from gradfold._client.arrays import dtype_name, milliseconds
 from gradfold._client.client import DEFAULT_ADDRESS
 from gradfold._client.ffi import CODES, CData, Struct, ffi, lib, to_str
@@ -201,7 +201,7 @@ class Communicator:
         options = Struct(
             "gf_comm_options",
             size=ffi.sizeof("gf_comm_options"),
-            address=c_string(address or os.environ.get(env.SERVER) or DEFAULT_ADDRESS),
+            address=c_string(address or environment.text(env.SERVER) or DEFAULT_ADDRESS),
             client=Struct(
                 "gf_options",
                 size=ffi.sizeof("gf_options"),

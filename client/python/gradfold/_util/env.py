@@ -1,6 +1,4 @@
-"""The environment variables that the package reads. docs/reference/commands.md explains them."""
-
-import os
+"""The names of the package's environment variables, which `_client.environment` reads."""
 
 COMPRESSION = "GRADFOLD_COMPRESSION"
 JOB = "GRADFOLD_JOB"
@@ -27,23 +25,4 @@ ROUNDING = "GRADFOLD_ROUNDING"
 MICROBATCHES = "GRADFOLD_MICROBATCHES"
 LOCAL_STEPS = "GRADFOLD_LOCAL_STEPS"
 BACKGROUND_PUSH = "GRADFOLD_BACKGROUND_PUSH"
-
-
-def count(name: str) -> int | None:
-    """Returns None if the variable is unset or empty. Raises ValueError unless it is at least 1."""
-    text = os.environ.get(name)
-    if not text:
-        return None
-    if not text.isdecimal() or int(text) < 1:
-        raise ValueError(f"{name} is '{text}', but must be a whole number of at least 1")
-    return int(text)
-
-
-def switch(name: str, default: bool) -> bool:
-    """Raises ValueError unless the variable is 0, 1, empty or unset."""
-    text = os.environ.get(name)
-    if not text:
-        return default
-    if text not in ("0", "1"):
-        raise ValueError(f"{name} is '{text}', but must be 0 or 1")
-    return text == "1"
+ANY_FIRST_WEIGHTS = "GRADFOLD_ANY_FIRST_WEIGHTS"

@@ -1,9 +1,6 @@
 """Logging. Each module has its own logger below the logger "gradfold"."""
 
 import logging
-import os
-
-from gradfold._util import env
 
 
 def printable(text: str) -> str:
@@ -16,12 +13,11 @@ class _EscapingFormatter(logging.Formatter):
         return printable(super().formatMessage(record))
 
 
-def log_to_stderr(prefix: str) -> None:
-    """Prints the package's log, by default from level INFO on."""
+def log_to_stderr(prefix: str, level: str = "info") -> None:
+    """Prints the package's log from this level on."""
     handler = logging.StreamHandler()
     handler.setFormatter(_EscapingFormatter(f"{prefix}: %(message)s"))
     logger = logging.getLogger("gradfold")
     logger.handlers = [handler]
     logger.propagate = False
-    level = logging.getLevelName(os.environ.get(env.LOG_LEVEL, "INFO").upper())
-    logger.setLevel(level if isinstance(level, int) else logging.INFO)
+    logger.setLevel(level.upper())

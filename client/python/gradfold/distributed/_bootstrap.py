@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gradfold import errors
+from gradfold._client import environment
 from gradfold._client.client import Client
 from gradfold._client.job import Part
 from gradfold._torch_utils.internals import Store
@@ -222,7 +223,7 @@ def rendezvous(
         world.machines[ranks[me]] if world else _machine_id(),
         _network_id(),
         secrets.token_hex(8),
-        has_named_server=not servers and bool(os.environ.get(env.SERVER)),
+        has_named_server=not servers and bool(environment.text(env.SERVER)),
     )
     try:
         if me == 0:
@@ -251,7 +252,7 @@ def _choose(hellos: list[_Hello], kind: GroupKind, world: Topology | None) -> di
     job = "torch"
     if not without_server:
         run = os.environ.get("TORCHELASTIC_RUN_ID", "none")  # stays the same after a restart
-        job = os.environ.get(env.JOB) or (f"torch-{name}" if run == "none" else run)
+        job = environment.text(env.JOB) or (f"torch-{name}" if run == "none" else run)
         is_colocated = is_colocated and _named_client().ping().shared_memory
         if kind is GroupKind.DEFAULT:
             _delete_earlier_parts(_named_client(), job)
@@ -296,7 +297,7 @@ def _start_private_servers(exchange: _Exchange, topology: Topology) -> PrivateSe
 
 def _named_client() -> Client:
     """All groups of a process share a connection to the server of $GRADFOLD_SERVER."""
-    return _client(os.environ.get(env.SERVER), os.getpid())
+    return _client(environment.text(env.SERVER), os.getpid())
 
 
 @functools.cache

@@ -1,8 +1,8 @@
 """$GRADFOLD_COMPRESSION. client/collectives/buckets.h tells how gradients are quantized."""
 
-import os
 from typing import NamedTuple
 
+from gradfold._client import environment
 from gradfold._util import env
 
 # The dtype on the wire for each compression.
@@ -27,12 +27,8 @@ class Bucket(NamedTuple):
 
 def chosen_compression() -> str:
     """Returns the value of $GRADFOLD_COMPRESSION. Raises ValueError for unknown ones."""
-    compression = os.environ.get(env.COMPRESSION) or "none"
-    if compression != "none" and compression not in DTYPES:
-        raise ValueError(
-            f"cannot use the compression {compression!r}: choose none, {', '.join(DTYPES)}"
-        )
-    return compression
+    compression = environment.text(env.COMPRESSION)
+    return "none" if compression is None or compression == "off" else compression
 
 
 def saves_bytes(compression: str, itemsize: int) -> bool:

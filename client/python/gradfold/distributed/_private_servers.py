@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gradfold import errors
+from gradfold._client import environment
 from gradfold._client.client import Client, narrow
 from gradfold._util import addresses, env, programs
 
@@ -184,17 +185,15 @@ def _hosts() -> list[str]:
 
 def _port() -> int:
     """Returns $GRADFOLD_PORT as soon as that port is free, or 0 for any port."""
-    text = os.environ.get(env.PORT) or "0"
-    if not text.isdecimal() or int(text) > 65535:
-        raise ValueError(f"cannot use {env.PORT}={text}: expected a number up to 65535")
+    port = environment.number(env.PORT) or 0
     deadline = time.monotonic() + _PORT_SECONDS
     while True:
         try:
             with socket.socket() as probe:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                probe.bind(("", int(text)))
-            return int(text)
+                probe.bind(("", port))
+            return port
         except OSError as error:
             if time.monotonic() > deadline:
-                raise OSError(f"cannot use {env.PORT}={text}: {error.strerror}") from None
+                raise OSError(f"cannot use {env.PORT}={port}: {error.strerror}") from None
         time.sleep(0.1)
