@@ -139,7 +139,7 @@ def test_the_estimate_includes_the_arrays_that_a_checkpoint_has_added(monkeypatc
 def test_a_wrong_limit_is_refused(monkeypatch):
     monkeypatch.setenv("GRADFOLD_HOST_MEMORY", "much")
     with checked_server() as server, gradfold.connect(server.address) as client:
-        with pytest.raises(gradfold.InvalidArgument, match="must be a size"):
+        with pytest.raises(gradfold.InvalidArgument, match="expected a size"):
             open_loop(client, "job")
 
 

@@ -227,8 +227,8 @@ def test_what_turns_a_repetition_off(client, name, monkeypatch, options, variabl
 
 
 def test_a_wrong_value_of_the_variable_is_refused(client, name, monkeypatch):
-    monkeypatch.setenv("GRADFOLD_PERIODIC_CHECK", "no")
-    with pytest.raises(gradfold.InvalidArgument, match="CHECK is 'no', but must be 0 or 1"):
+    monkeypatch.setenv("GRADFOLD_PERIODIC_CHECK", "never")
+    with pytest.raises(gradfold.InvalidArgument, match="CHECK 'never': expected on or off"):
         Worker(client, name)
 
 

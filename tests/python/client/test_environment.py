@@ -4,6 +4,7 @@
 import re
 import subprocess
 import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -14,9 +15,9 @@ from gradfold._client import environment
 from gradfold._util import env
 
 
-def open_loop(server, name):
+def open_loop(address, name):
     state = {"w": np.zeros(3)}
-    return gradfold.ElasticLoop(server.address, name, state, like=np.zeros(3), microbatches=1)
+    return gradfold.ElasticLoop(address, name, state, like=np.zeros(3), microbatches=1)
 
 
 @pytest.mark.parametrize(
@@ -39,21 +40,21 @@ def open_loop(server, name):
     ],
 )
 def test_a_wrong_variable_is_named_with_the_allowed_forms(
-    server, name, monkeypatch, variable, value, forms
+    address, name, monkeypatch, variable, value, forms
 ):
     monkeypatch.setenv(f"GRADFOLD_{variable}", value)
     with pytest.raises(
         (gradfold.InvalidArgument, ValueError), match=f"GRADFOLD_{variable} .*{forms}"
     ):
-        open_loop(server, name)
+        open_loop(address, name)
 
 
-def test_a_loop_trains_with_values_as_people_type_them(server, name, monkeypatch):
+def test_a_loop_trains_with_values_as_people_type_them(address, name, monkeypatch):
     values = {"LOSSLESS": "False", "NON_FINITE": "Propagate", "HOST_MEMORY": "1.5Gi", "TRACE": ""}
     values["PORT"] = "tcp://10.0.0.1:7433"  # Kubernetes sets this for a Service named gradfold
     for variable, value in values.items():
         monkeypatch.setenv(f"GRADFOLD_{variable}", value)
-    with open_loop(server, name) as loop:
+    with open_loop(address, name) as loop:
         means = []
         for _ in loop.steps(1):
             for index in loop.microbatches():
@@ -71,7 +72,7 @@ def test_the_package_reads_words_in_their_usual_spelling(monkeypatch):
 
 
 def test_each_variable_of_the_reference_is_in_the_table():
-    page = (ROOT / "docs/reference/commands.md").read_text("utf-8")
+    page = Path(ROOT, "docs/reference/commands.md").read_text("utf-8")
     variables = set(re.findall(r"(?m)^\| `(GRADFOLD_\w+)`", page)) - {env.TOKEN}
     assert len(variables) > 15
     for variable in variables:

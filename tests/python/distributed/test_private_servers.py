@@ -277,7 +277,7 @@ def with_a_variable(name, value, rank):
     "name, value, words",
     [
         ("GRADFOLD_SERVER", "127.0.0.1:1", "is set for some ranks, but not on host0"),
-        ("GRADFOLD_PORT", "http", "cannot use GRADFOLD_PORT=http"),
+        ("GRADFOLD_PORT", "http", "cannot use GRADFOLD_PORT 'http'"),
         ("GLOO_SOCKET_IFNAME", "absent0", "cannot use GLOO_SOCKET_IFNAME=absent0"),
     ],
 )

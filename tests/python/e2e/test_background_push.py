@@ -164,8 +164,8 @@ def on_the_cpu_or_with_local_steps(_):
     threads = record_threads()
     train("cpu", "cpu")
     train("local", local_steps=8)
-    os.environ[SWITCH] = "no"
-    with pytest.raises(ValueError, match=f"{SWITCH} is 'no', but must be 0 or 1"):
+    os.environ[SWITCH] = "never"
+    with pytest.raises(ValueError, match=f"{SWITCH} 'never': expected on or off"):
         train("job")
     return len(threads)
 

@@ -107,7 +107,7 @@ def test_a_program_in_c_reaches_a_url_with_the_python_of_the_command(run, progra
 @pytest.mark.parametrize("text", ["0", "-1", "2x", str(2**32)])
 def test_a_wrong_number_of_steps_between_checkpoints_is_refused(run, program, name, text):
     said = run(program, GRADFOLD_JOB=name, GRADFOLD_CHECKPOINT_EVERY=text)
-    assert f"GRADFOLD_CHECKPOINT_EVERY is '{text}'" in said
+    assert f"GRADFOLD_CHECKPOINT_EVERY '{text}'" in said
 
 
 def test_a_loop_without_a_name_says_how_to_give_one(run, program):

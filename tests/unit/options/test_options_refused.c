@@ -90,7 +90,7 @@ static void invalid_words(void **state)
     (void)state;
     REFUSED("--kernels 'sse': expected auto, scalar, avx2 or avx512", "--kernels", "sse");
     REFUSED("error, warn, info or debug", "--log-level", "trace");
-    REFUSED("'INFO'", "--log-level", "INFOS");
+    REFUSED("'INFOS'", "--log-level", "INFOS");
     REFUSED("text or json", "--log-format", "xml");
     REFUSED("--admin 'on': expected", "--admin", "on");
     REFUSED("--admin-key '...': expected 32 to 64 of 0-9 and a-f", "--admin-key",
@@ -103,7 +103,7 @@ static void invalid_words(void **state)
     path[108] = '\0';
     REFUSED("at most 107 bytes", "--unix", path);
     REFUSED("expected PATH", "--unix", "");
-    REFUSED("without line feeds", "--unix", "two\nlines");
+    REFUSED("a line break", "--unix", "two\nlines");
     REFUSED("an octal file mode from 0 to 777", "--unix-mode", "1000");
     REFUSED("an octal file mode from 0 to 777", "--unix-mode", "680");
 }
