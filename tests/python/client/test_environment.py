@@ -1,6 +1,7 @@
 # Tests _client/environment.py, _util/env.py, lib/setting.c, base/settings.c.
 """GRADFOLD_ variables mean the same in the library, the package and `gradfold worker`."""
 
+import contextlib
 import re
 import subprocess
 import sys
@@ -15,9 +16,12 @@ from gradfold._client import environment
 from gradfold._util import env
 
 
+@contextlib.contextmanager
 def open_loop(address, name):
     state = {"w": np.zeros(3)}
-    return gradfold.ElasticLoop(address, name, state, like=np.zeros(3), microbatches=1)
+    with gradfold.connect(address) as client:
+        with gradfold.ElasticLoop(client, name, state, like=np.zeros(3), microbatches=1) as loop:
+            yield loop
 
 
 @pytest.mark.parametrize(
@@ -46,7 +50,8 @@ def test_a_wrong_variable_is_named_with_the_allowed_forms(
     with pytest.raises(
         (gradfold.InvalidArgument, ValueError), match=f"GRADFOLD_{variable} .*{forms}"
     ):
-        open_loop(address, name)
+        with open_loop(address, name):
+            pass
 
 
 def test_a_loop_trains_with_values_as_people_type_them(address, name, monkeypatch):
