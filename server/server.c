@@ -174,6 +174,8 @@ struct server *server_new(uv_loop_t *loop, const struct server_options *options,
     }
     make_handles(s);
     s->handshakes.server = s;
+    s->handshakes.local.has_strangers = options->has_strangers;
+    s->handshakes.local.unix_path = s->unix_path[0] != '\0' ? s->unix_path : NULL;
     if (options->serves_http)
         s->handshakes.pass_http = server_pass_http;
     return s;
@@ -267,6 +269,7 @@ static enum code start_admin(struct server *s, struct error *error)
         .credentials = s->handshakes.credentials,
         .authenticator = s->handshakes.authenticator,
         .local_needs_token = s->handshakes.local_needs_token,
+        .local = s->handshakes.local,
         .key = s->options->admin_key[0] ? s->options->admin_key : NULL,
         .version = GRADFOLD_VERSION,
         .kernels = s->kernels,

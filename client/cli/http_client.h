@@ -14,8 +14,10 @@ struct http_client {
     char token[TOKEN_TEXT_MAX]; /* "": none */
     bool has_pin;               /* the token names the key of its servers */
     bool is_member;             /* a list of members has named the server, not the user */
-    bool is_gone;   /* the member is no longer present or reached, so its server is not asked */
-    bool is_secure; /* uses https */
+    bool is_gone;      /* the member is no longer present or reached, so its server is not asked */
+    bool is_secure;    /* uses https */
+    bool checks_owner; /* false with GRADFOLD_INSECURE */
+    struct error distrust; /* why no connection was opened; CODE_OK: there is no such reason */
     bool has_proxy_worked; /* the last answer has come through the proxy of https_proxy */
     struct trust *trust;   /* checks the server; NULL without https */
     /* The last failure. */

@@ -63,6 +63,8 @@ static gf_code hello_accept(struct link *link, struct request *request,
              result->server_version != NULL ? result->server_version : "");
     if (path != NULL && path[0] == '/' && strlen(path) < sizeof answer->unix_path)
         memcpy(answer->unix_path, path, strlen(path) + 1);
+    if (result->refusal != NULL)
+        snprintf(answer->refusal, sizeof answer->refusal, "%s", result->refusal);
     hello_copy(answer->ticket, result->ticket);
     hello_copy(answer->proof, result->proof);
     return GF_OK;

@@ -1,6 +1,7 @@
 /* Hello, the first request on each connection. gf_ping() sends it, too. */
 #pragma once
 
+#include "base/error.h"
 #include "link/request.h"
 
 /* The server's answer to the greeting. */
@@ -19,7 +20,8 @@ struct hello_answer {
     char unix_path[108];
     char ticket[64]; /* ticket that the client sends on the Unix socket; "": there is none */
     char proof[64];  /* proof that the server must send on the Unix socket; "": there is none */
-    int survives;    /* enum gf_survives */
+    char refusal[ERROR_MESSAGE_MAX]; /* why only the Unix socket may admit this client; or "" */
+    int survives;                    /* enum gf_survives */
     /* While a request has no answer, the server sends something at least this often. 0: it need
      * not. */
     uint32_t heartbeat_ms;

@@ -142,7 +142,7 @@ static void link_stay_on_tcp(struct link *link)
 static void link_lose(struct link *link, uint64_t now_ms)
 {
     uint32_t pause_ms = 0;
-    if (link->fate == LINK_BROKE && link->tcp.fd >= 0) {
+    if (link->fate == LINK_BROKE && link_has_spare_tcp(link)) {
         link_stay_on_tcp(link);
         return;
     }
@@ -184,7 +184,8 @@ static bool link_change_to_unix(struct link *link, uint64_t now_ms)
     struct stream stream;
     int failure;
     link->locked_out = false;
-    if (link->no_shared_memory || link->address.path[0] != '\0' || link->tcp.fd >= 0 ||
+    const bool is_wanted = !link->no_shared_memory || link->server.refusal[0] != '\0';
+    if (!is_wanted || link->address.path[0] != '\0' || link->tcp.fd >= 0 ||
         link->server.unix_path[0] == '\0' || link->server.proof[0] == '\0' ||
         link->server.ticket[0] == '\0' || !link_is_local(link))
         return false;
@@ -194,7 +195,7 @@ static bool link_change_to_unix(struct link *link, uint64_t now_ms)
         return false;
     link->tcp = link->stream;
     link->stream = stream;
-    link->shared = true;
+    link->shared = !link->no_shared_memory;
     receive_reset(link);
     link_greet(link, now_ms, UNIX_ATTEMPT_MS);
     return true;
@@ -225,11 +226,39 @@ static const struct link *link_other_owner(const struct link *link, uint32_t ser
     return NULL;
 }
 
+/* Ends the requests, unless the refusal may pass. Where the server has answered before, a proxy or
+ * another program may answer for it during a restart. */
+static void link_refused(struct link *link, bool may_pass, const gf_error *reason)
+{
+    if (!may_pass) {
+        gf_error refusal;
+        report(&refusal, reason->code, "%.100s: %.400s", link->text, reason->message);
+        requests_fail(link, false, &refusal);
+    }
+    link_broke(link, reason);
+}
+
+/* The server does not admit this user over TCP, and its Unix socket cannot be used. */
+static void link_refused_as_stranger(struct link *link, bool has_answered)
+{
+    gf_error reason, advice = {.message = ""};
+    if (link->locked_out)
+        dial_unix_failed(link->server.unix_path, EACCES, GF_OK, &advice);
+    const bool names_group = strchr(advice.message, '\'') != NULL;
+    report(&reason, GF_PERMISSION_DENIED, "%.260s%s%.240s", link->server.refusal,
+           names_group ? ". Here, " : "", names_group ? advice.message : "");
+    link->has_answered = has_answered;
+    link_refused(link, has_answered, &reason);
+}
+
 static void link_greeting_ends(struct link *link, uint64_t now_ms)
 {
     struct hello_answer answer = *hello_answer(link->greeting);
     if (link->tcp.fd >= 0 && strcmp(answer.proof, link->server.proof) != 0) {
-        link_stay_on_tcp(link);
+        if (link_has_spare_tcp(link))
+            link_stay_on_tcp(link);
+        else
+            link_refused_as_stranger(link, false);
         return;
     }
     const struct link *owner = link_other_owner(link, answer.server_id);
@@ -245,11 +274,16 @@ static void link_greeting_ends(struct link *link, uint64_t now_ms)
     request_free(link->greeting);
     link->greeting = NULL;
     link->server = answer;
+    const bool had_answered = link->has_answered;
     link->has_answered = true;
     link->address.last_route = link->routes.is_through_proxy ? ROUTE_PROXY : ROUTE_DIRECT;
     link->is_on_this_host = link->shared || link_is_local(link);
     if ((answer.lossless && !link_begin_sections(link)) || link_change_to_unix(link, now_ms))
         return;
+    if (answer.refusal[0] != '\0') {
+        link_refused_as_stranger(link, had_answered);
+        return;
+    }
     trace(link, "connected to gradfoldd %s, %s shared memory, %s TLS", answer.version,
           link->shared ? "with" : "without", link->stream.tls != NULL ? "with" : "without");
     if (answer.lossless)
@@ -274,13 +308,7 @@ static void link_secure(struct link *link, uint64_t now_ms)
             link_drop(link);
             return;
         }
-        /* Where the server has answered before, a proxy may answer for it during a restart. */
-        if (final && !link->has_answered) {
-            gf_error refusal;
-            report(&refusal, error.code, "%.100s: %.400s", link->text, error.message);
-            requests_fail(link, false, &refusal);
-        }
-        link_broke(link, &error);
+        link_refused(link, !final || link->has_answered, &error);
     }
 }
 
@@ -306,7 +334,7 @@ static void link_dialled(struct link *link, enum dial_progress progress, const g
         trace(link, "the connection leads through the proxy of https_proxy");
     gf_error unsafe;
     if (secure_begin(link, &unsafe) != GF_OK)
-        link_broke(link, &unsafe);
+        link_refused(link, unsafe.code != GF_PERMISSION_DENIED || link->has_answered, &unsafe);
     else if (link->stream.tls != NULL)
         link_secure(link, now_ms);
     else

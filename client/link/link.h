@@ -29,7 +29,7 @@
  *   - The server answers UNAVAILABLE. The request goes back to the queue, and sending pauses.
  *   - A server on this host names its Unix socket. The link greets it there too, with the ticket
  *     that it got over TCP, and keeps TCP open until the answer has the right proof. If anything
- *     fails, the link stays on TCP.
+ *     fails, the link stays on TCP, unless the server admits this user only on the Unix socket.
  *
  * A link has no lock and no thread. Callers hold one lock for all functions except link_io_run().
  * While link_io_run() runs, no thread may end requests or call the link's driver functions. */
@@ -213,6 +213,12 @@ void link_tick(struct link *link, uint64_t now_ms);
 static inline bool link_greeted(const struct link *link)
 {
     return link->greeting != NULL && link->greeting->state == REQUEST_DONE;
+}
+
+/* Is the Unix socket being tried, while the TCP connection can serve in its place? */
+static inline bool link_has_spare_tcp(const struct link *link)
+{
+    return link->tcp.fd >= 0 && link->server.refusal[0] == '\0';
 }
 
 /* Does the connection lead to this host? A proxy on this host says nothing about the server. */

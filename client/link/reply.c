@@ -33,7 +33,7 @@ void reply_break(struct link *link, struct request *request, const gf_error *rea
     reply_name_server(link, &copy);
     if (request != NULL && !greeting)
         request_done(request, &copy);
-    else if (!greeting || link->tcp.fd < 0) /* otherwise the link continues with TCP */
+    else if (!greeting || !link_has_spare_tcp(link)) /* otherwise the link continues with TCP */
         requests_fail(link, !greeting, &copy);
 }
 

@@ -7,6 +7,7 @@
 #include "access/authenticator.h"
 #include "link/link.h"
 #include "link/report.h"
+#include "proto/socket_owner.h"
 #include "tls/channel.h"
 #include "tls/trust.h"
 
@@ -55,19 +56,37 @@ bool secure_reload_token(struct link *link)
     return true;
 }
 
+/* Without TLS and a token, only the kernel can tell whose server this is. */
+static gf_code check_owner(const struct link *link, gf_error *error)
+{
+    struct error reason;
+    const char *path = link->address.path;
+    if (link->token != NULL)
+        return GF_OK;
+    const enum code code = path[0] != '\0'
+                               ? socket_check_unix_server(path, link->stream.fd, &reason)
+                               : socket_check_tcp_server(link->stream.fd, &reason);
+    if (code == CODE_OK)
+        return GF_OK;
+    return report(error, code == CODE_UNAVAILABLE ? GF_CLIENT_UNREACHABLE : (gf_code)code, "%s",
+                  reason.message);
+}
+
 gf_code secure_begin(struct link *link, gf_error *error)
 {
     struct sockaddr_storage peer;
     struct error reason;
-    if (link->insecure || link->address.path[0] != '\0')
+    if (link->insecure)
         return GF_OK;
+    if (link->address.path[0] != '\0')
+        return check_owner(link, error);
     /* Fails if the server has closed the connection already. */
     if (getpeername(link->stream.fd, (struct sockaddr *)&peer, &(socklen_t){sizeof peer}) != 0)
         return report(error, GF_CLIENT_UNREACHABLE, "%s", strerror(errno));
     const bool is_server_on_loopback =
         !link->routes.is_through_proxy && address_is_loopback((struct sockaddr *)&peer);
     if (link->trust == NULL && is_server_on_loopback)
-        return GF_OK;
+        return check_owner(link, error);
     if (link->trust == NULL) {
         link->trust = trust_new(&(struct trust_options){.pin = NULL}, &reason);
         if (link->trust == NULL)

@@ -36,6 +36,14 @@ static void admin_make_room(struct admin *admin)
         http_drop_oldest(admin);
 }
 
+/* Returns false if the connection must be closed. */
+static bool admin_find_owner(const struct admin *admin, int fd, struct http_peer *peer)
+{
+    return !address_is_loopback(&peer->address.any) ||
+           strangers_find(&admin->config.local, fd, peer->entrance == ENTRANCE_UNIX_SOCKET,
+                          &peer->local);
+}
+
 /* A plain client gets a tunnel, too, because tunnels limit the clients of each address. */
 void admin_take_client(struct admin *admin, struct stream stream)
 {
@@ -50,6 +58,10 @@ void admin_take_client(struct admin *admin, struct stream stream)
         peer.entrance = ENTRANCE_UNIX_SOCKET;
     } else {
         peer.entrance = stream.tls ? ENTRANCE_WORKERS_TLS : ENTRANCE_WORKERS_PLAIN;
+    }
+    if (!admin_find_owner(admin, stream.fd, &peer)) {
+        stream.transport->close(&stream);
+        return;
     }
     admin_make_room(admin);
     tunnels_add(admin, stream, &peer);
@@ -73,6 +85,10 @@ static void admin_on_connection(uv_poll_t *poll, int status, int events)
         }
         if (fd < 0)
             break; /* the loop calls again if other clients wait */
+        if (!admin_find_owner(admin, fd, &peer)) {
+            close(fd);
+            continue;
+        }
         admin_make_room(admin);
         if (admin->config.credentials)
             tunnels_add(admin, stream_of(&transport_tcp, fd), &peer);

@@ -22,6 +22,7 @@
 #include "log/log.h"
 #include "proto/ip_address.h"
 #include "proto/transport.h"
+#include "unauthenticated/strangers.h"
 
 /* Limits for HTTP clients. 0 selects the default. */
 struct admin_limits {
@@ -65,6 +66,7 @@ struct admin_config {
     struct credentials *credentials;
     struct authenticator *authenticator; /* checks tokens; NULL without credentials */
     bool local_needs_token;              /* --local token */
+    struct local_rule local;             /* who on this machine needs no token */
     const char *key; /* the secret start of paths on the extra address; NULL: none */
     const char *version;
     const char *kernels;

@@ -22,6 +22,7 @@ enum entrance {
 struct http_peer {
     struct ip_address address;
     enum entrance entrance;
+    struct local_peer local;
 };
 
 struct admin {
@@ -103,7 +104,7 @@ void http_on_closed(uv_handle_t *handle);
 /* Queues the answer. Returns MHD_NO, which closes the connection, if memory is exhausted.
  * url: the path as the client sent it, without the query. */
 enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connection,
-                              enum entrance entrance, const char *method, const char *url);
+                              const struct http_peer *peer, const char *method, const char *url);
 
 /* Only GET and HEAD are allowed. */
 bool route_allows(const char *method);

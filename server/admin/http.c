@@ -29,7 +29,7 @@ struct http_connection {
     struct list link;
     uint64_t deadline_ms; /* deadline of the connection, on the loop's clock */
     int fd;
-    enum entrance entrance;
+    struct http_peer peer;
     bool has_ended; /* the client sends no more, and libmicrohttpd has got an event for that */
 };
 
@@ -106,12 +106,12 @@ static enum MHD_Result http_on_request(void *context, struct MHD_Connection *con
     const struct http_connection *c = http_connection_of(connection);
     if (c == NULL) /* without its entrance, no rule applies to the client */
         return MHD_NO;
-    if (c->entrance == ENTRANCE_EXTRA_ADDRESS)
+    if (c->peer.entrance == ENTRANCE_EXTRA_ADDRESS)
         url = http_skip_key(url, admin->config.key);
     if (*request != NULL && *upload_size > 0)
         return MHD_NO;
     if (*request != NULL)
-        return route_request(admin, connection, c->entrance, method, url);
+        return route_request(admin, connection, &c->peer, method, url);
     *request = admin; /* not NULL, so that http_on_answered() counts the request */
     admin->answering++;
     admin->requests++;
@@ -119,7 +119,7 @@ static enum MHD_Result http_on_request(void *context, struct MHD_Connection *con
               LOG_TEXT("path", url));
     if (route_allows(method))
         return MHD_YES;
-    return route_request(admin, connection, c->entrance, method, url);
+    return route_request(admin, connection, &c->peer, method, url);
 }
 
 static void http_on_answered(void *context, struct MHD_Connection *connection, void **request,
@@ -272,7 +272,7 @@ void http_add(struct admin *admin, int fd, const struct http_peer *peer)
         close(fd);
         return;
     }
-    *c = (struct http_connection){.fd = fd, .entrance = peer->entrance};
+    *c = (struct http_connection){.fd = fd, .peer = *peer};
     list_append(&admin->added, &c->link);
     MHD_add_connection(admin->daemon, fd, &peer->address.any, peer->address.length);
     /* A run can take long, so new connections share one. */

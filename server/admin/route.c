@@ -11,6 +11,9 @@
  *   the server has an admin key, none does: http.c has checked the key in the path. So a browser can
  *   use a published port of a container, where no client is local.
  *
+ * Wherever a client of this machine needs no token, a stranger (unauthenticated/strangers.h) gets
+ * only /metrics without one, unless it has the admin key.
+ *
  * A loopback client without a token must use a name of this machine. So a web page cannot read the
  * pages through a name that leads to this machine (DNS rebinding). */
 #include <stdio.h>
@@ -32,6 +35,7 @@ struct http_request {
     struct admin *admin;
     struct MHD_Connection *connection;
     enum entrance entrance;
+    const struct local_peer *local;
     const char *url;
     const char *name; /* the part of the path after the route */
 };
@@ -72,6 +76,8 @@ static enum MHD_Result send_http_error(const struct http_request *r, unsigned st
     struct text text = {0};
     text_format(&text, "{\"error\":{\"status\":%u,\"message\":", status);
     text_json(&text, message);
+    if (r->local->is_stranger && r->admin->config.local.unix_path != NULL)
+        text_string(&text, "unix", r->admin->config.local.unix_path); /* its group gets in there */
     text_add(&text, "}}\n");
     return send_text(r, status, TYPE_JSON, &text);
 }
@@ -126,7 +132,7 @@ static bool needs_token(const struct http_request *r)
 }
 
 /* Sets admin.principal. Returns 0, or the status of the refusal; `error` says why. */
-static unsigned find_principal(const struct http_request *r, struct error *error)
+static unsigned find_principal(const struct http_request *r, enum verb verb, struct error *error)
 {
     const bool has_credentials = r->admin->config.authenticator != NULL;
     const bool sends_token = header_of(r, "Authorization")[0] != '\0';
@@ -145,6 +151,11 @@ static unsigned find_principal(const struct http_request *r, struct error *error
     }
     if (has_credentials && (sends_token || needs_token(r)))
         return admit_token(r, error) == CODE_OK ? 0 : MHD_HTTP_UNAUTHORIZED;
+    const bool has_key = r->entrance == ENTRANCE_EXTRA_ADDRESS && r->admin->config.key != NULL;
+    if (r->local->is_stranger && !has_key && verb != VERB_METRICS) {
+        strangers_refuse(r->local, error);
+        return has_credentials ? MHD_HTTP_UNAUTHORIZED : MHD_HTTP_FORBIDDEN;
+    }
     if (!is_from_loopback(r) || host[0] == '\0' || dashboard_allows_host(host))
         return 0;
     error_set(error, CODE_PERMISSION_DENIED,
@@ -295,11 +306,12 @@ static const struct route *find_route(const char *url)
 }
 
 enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connection,
-                              enum entrance entrance, const char *method, const char *url)
+                              const struct http_peer *peer, const char *method, const char *url)
 {
+    const enum entrance entrance = peer->entrance;
     const struct route *route = find_route(url);
     const char *name = route != NULL ? url + strlen(route->path) : "";
-    const struct http_request r = {admin, connection, entrance, url, name};
+    const struct http_request r = {admin, connection, entrance, &peer->local, url, name};
     const bool is_only_for_loopback =
         admin->config.authenticator == NULL && entrance != ENTRANCE_EXTRA_ADDRESS;
     struct error error;
@@ -320,7 +332,7 @@ enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connec
     if (route->is_public)
         return route->get(&r);
     const struct access asked = {route->verb, "", 0};
-    unsigned status = find_principal(&r, &error);
+    unsigned status = find_principal(&r, route->verb, &error);
     if (status == 0 && authenticator_decide(admin->config.authenticator, &admin->principal, &asked,
                                             0, &error) != CODE_OK)
         status = MHD_HTTP_FORBIDDEN;

@@ -16,6 +16,7 @@
 #include "net/sender.h"
 #include "net/socket.h"
 #include "proto/frame.h"
+#include "unauthenticated/strangers.h"
 #include "unauthenticated/unauthenticated.h"
 
 enum {
@@ -103,7 +104,9 @@ struct connection {
 
     enum connection_state state;
     struct principal principal; /* the client and its rights */
-    bool must_authenticate;     /* the client must show who it is (handshake.h) */
+    struct local_peer local;    /* of a client that would need no token */
+    bool has_ticket; /* a stranger's Hello is answered, and the ticket needs this connection */
+    bool must_authenticate; /* the client must show who it is (handshake.h) */
     bool is_answered; /* the client has entered handshakes.answered, and is unresponsive since */
     bool is_http;     /* the admin server gets the stream when the connection is closed */
     bool is_admitted; /* the connection counts in handshakes.admitted */

@@ -9,6 +9,7 @@
 #include "base/must.h"
 #include "gradfold.pb-c.h"
 #include "proto/transport.h"
+#include "unauthenticated/strangers.h"
 #include "unauthenticated/unauthenticated.h"
 
 struct connection;
@@ -30,6 +31,7 @@ struct handshakes {
     struct credentials *credentials;
     struct authenticator *authenticator; /* checks tokens; NULL if `credentials` is NULL */
     bool local_needs_token;              /* clients of the Unix socket must authenticate, too */
+    struct local_rule local;             /* who needs no token; complete before the first client */
     unsigned answered_places;            /* the most clients in `answered` */
     void (*refresh)(struct server *);    /* reads changed files; called before a handshake */
     /* Takes the stream of an HTTP client, in the thread of any loop. NULL: the port for workers
@@ -68,6 +70,9 @@ MUST_USE bool handshake_continue(struct connection *connection);
  * connection has to end after the refusal. */
 MUST_USE enum code handshake_check(struct connection *connection,
                                    const Gradfold__V1__Request *message, struct error *error);
+
+/* Can the client send another request? Call it after each one. */
+bool handshake_allows_more(const struct connection *connection);
 
 /* Notes that the connection must close if its client is not known in time. */
 void handshake_sweep(struct connection *connection, uint64_t now_ms);

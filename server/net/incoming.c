@@ -88,6 +88,7 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
 {
     const struct net_config *config = &c->net->config;
     struct encoded parts;
+    struct error refusal;
     char proof[TICKET_CHARS + 1];
     if (hello->protocol != PROTOCOL_VERSION)
         return error_set(error, CODE_INVALID_ARGUMENT,
@@ -115,8 +116,12 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
         config->handshakes->forgets ? GRADFOLD__V1__SURVIVES__SURVIVES_NOTHING : config->survives);
     if (c->takes_heartbeats)
         SET(&parts.hello, heartbeat_ms, heartbeat_ms(c));
-    if (hello->lossless && can_begin_sections(c))
+    if (c->has_ticket) {
+        strangers_refuse(&c->local, &refusal);
+        parts.hello.refusal = refusal.message;
+    } else if (hello->lossless && can_begin_sections(c)) {
         SET(&parts.hello, lossless, true);
+    }
     uv_mutex_lock(config->mutex);
     SET(&parts.hello, memory_left, core_memory_left(config->core));
     ticket_answer(c, hello, &parts.hello, proof);
@@ -186,7 +191,7 @@ static void handle_incoming(struct connection *c, struct incoming *r)
         connection_refuse(c, r->id, &r->error);
     else if (act(c, r, &error) != CODE_OK)
         connection_refuse(c, r->id, &error);
-    if (c->must_authenticate) /* an unknown client has only one request */
+    if (!handshake_allows_more(c))
         c->state = CONNECTION_DRAINING;
 }
 

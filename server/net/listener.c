@@ -197,6 +197,8 @@ enum code net_listen_unix(struct net *net, const char *path, mode_t mode, struct
     const bool has_other_users = net->config.handshakes->local_needs_token;
     if (unix_file_listen(&file, path, mode, has_other_users, BACKLOG, &fd, error) != CODE_OK)
         return error->code;
+    net->config.handshakes->local.socket_is_public = (file.mode & S_IWOTH) != 0;
+    net->config.handshakes->local.group = file.group;
     if (file.mode != mode)
         log_warn(net->config.log, LOG_GROUP_NET,
                  "other users must connect over TCP: with --local token, they can use the Unix "

@@ -73,7 +73,8 @@ enum code unix_file_listen(struct unix_file *file, const char *path, mode_t mode
     const char *why = bind_to(*fd, &address);
     if (why == NULL && chmod(path, mode) == 0 && listen(*fd, backlog) == 0 &&
         stat(path, &now) == 0) {
-        *file = (struct unix_file){.device = now.st_dev, .inode = now.st_ino, .mode = mode};
+        *file = (struct unix_file){
+            .device = now.st_dev, .inode = now.st_ino, .mode = mode, .group = now.st_gid};
         memcpy(file->path, path, n + 1);
         return CODE_OK;
     }

@@ -16,6 +16,7 @@ struct unix_file {
     dev_t device;
     ino_t inode;
     mode_t mode; /* the mode that the file has got */
+    gid_t group;
 };
 
 /* Binds a new non-blocking socket to the path, gives the file this mode, and listens. The socket

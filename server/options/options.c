@@ -13,7 +13,7 @@
 
 static const char *const level_words[] = {"error", "warn", "info", "debug", NULL};
 static const char *const format_words[] = {"text", "json", NULL};
-static const char *const local_words[] = {"open", "token", NULL};
+static const char *const local_words[] = {"open", "token", "own", NULL};
 static const char *const kernel_words[] = {"auto", "scalar", "avx2", "avx512", NULL};
 
 const struct command_option options_table[] = {
@@ -57,7 +57,8 @@ const struct command_option options_table[] = {
     {.name = "unix-mode",
      .value = "MODE",
      .kind = OPTION_TEXT,
-     .help = "octal file mode of the Unix socket, which decides who may connect",
+     .help = "octal file mode of the Unix socket, which decides who may connect. For\n"
+             "users outside its group, see --local",
      .default_text = "660",
      .variable = "GRADFOLDD_UNIX_MODE"},
     {.name = "port-file",
@@ -75,11 +76,11 @@ const struct command_option options_table[] = {
      .value = "RULE",
      .kind = OPTION_WORD,
      .words = local_words,
-     .help = "with 'token', all programs on this machine need a token. With 'open',\n"
-             "they need one only on the addresses of --listen, and only if other\n"
-             "machines can reach the server or it has --tls-cert. Use 'token' behind a\n"
-             "proxy",
-     .default_text = "open",
+     .help = "who on this machine gets in without a token. 'own': the server's user,\n"
+             "root, and the group of --unix. 'open': all users. 'token': nobody; use\n"
+             "that behind a proxy. If other machines can reach the server or it has\n"
+             "--tls-cert, everybody needs a token on the addresses of --listen",
+     .default_text = "own",
      .variable = "GRADFOLDD_LOCAL"},
     {.name = "identity",
      .value = "DIR",
@@ -464,6 +465,7 @@ enum options_outcome options_read(int argc, char *const *argv, const struct mach
         o.is_private = command_line_on(&line, "private");
         o.insecure = !o.is_private && command_line_on(&line, "insecure");
         o.local_needs_token = o.is_private || command_line_number(&line, "local") == 1;
+        o.has_strangers = !o.insecure && command_line_number(&line, "local") == 2;
         const uint64_t memory = command_line_number(&line, "memory");
         options_divide_memory(&o, memory != 0 ? memory : machine->memory_bytes / 10 * 9);
         o.skips_syncs = command_line_on(&line, "no-sync");

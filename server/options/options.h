@@ -33,10 +33,11 @@ struct server_options {
     bool is_private;                       /* the server ends with its ranks: see private.h */
     bool insecure;                         /* neither TLS nor tokens */
     bool local_needs_token;                /* also on the Unix socket and on `admin` */
-    char identity[OPTIONS_PATH_MAX];       /* "": the default of tls/identity.h */
-    char tls_cert[OPTIONS_PATH_MAX];       /* "": the certificate of the identity */
-    char tls_key[OPTIONS_PATH_MAX];        /* "": in the file of tls_cert */
-    char tls_client_ca[OPTIONS_PATH_MAX];  /* "": none */
+    bool has_strangers;              /* other users of this machine do not get in without a token */
+    char identity[OPTIONS_PATH_MAX]; /* "": the default of tls/identity.h */
+    char tls_cert[OPTIONS_PATH_MAX]; /* "": the certificate of the identity */
+    char tls_key[OPTIONS_PATH_MAX];  /* "": in the file of tls_cert */
+    char tls_client_ca[OPTIONS_PATH_MAX]; /* "": none */
     /* Parts of --memory. */
     uint64_t job_bytes;        /* memory for the reservations of all jobs */
     uint64_t shared_bytes;     /* memory for the shared buffers of all clients */

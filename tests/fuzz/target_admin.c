@@ -86,7 +86,8 @@ static void scene_begin(struct scene *s)
     must(http_start(s->admin, &s->loop) == 0);
     must(socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0, fds) == 0);
     s->fd = fds[0];
-    http_add(s->admin, fds[1], &(struct http_peer){nobody, ENTRANCE_EXTRA_ADDRESS});
+    http_add(s->admin, fds[1],
+             &(struct http_peer){.address = nobody, .entrance = ENTRANCE_EXTRA_ADDRESS});
 }
 
 static void scene_end(struct scene *s)

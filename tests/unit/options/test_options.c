@@ -26,6 +26,7 @@ static void defaults_are_reachable_only_from_this_machine(void **state)
     assert_string_equal(o->port_file, "");
     assert_false(o->insecure);
     assert_false(o->local_needs_token);
+    assert_true(o->has_strangers);
     assert_string_equal(o->identity, "");
     assert_in_range(o->job_bytes, UINT64_C(6900) << 20, UINT64_C(7) << 30);
     assert_int_equal(o->threads, 6);
