@@ -72,6 +72,7 @@ static bool make_core(struct server *s)
     getrlimit(RLIMIT_NOFILE, &descriptors);
     struct core_config core = {
         .memory_bytes = o->job_bytes,
+        .max_body_bytes = o->max_body_bytes,
         .job_timeout_ms = o->job_timeout_ms,
         .hash_seed = hash_seed,
         .uid_seed = uid_seed,

@@ -53,7 +53,8 @@ static gf_code send_check(const struct link *link, const struct request *request
     uint64_t header_bytes = request->head_bytes - FRAME_PREFIX_BYTES;
     if (header_max != 0 && header_bytes > header_max)
         return report(error, GF_TOO_LARGE,
-                      "the header has %" PRIu64 " bytes, the server's limit is %" PRIu64,
+                      "the header has %" PRIu64 " bytes, the server's limit is %" PRIu64
+                      ". Use fewer tensors or shorter names",
                       header_bytes, header_max);
     if (body_max != 0 && request->body_bytes > body_max)
         return report(error, GF_TOO_LARGE,

@@ -98,7 +98,7 @@ void text_key(struct text *text, const char *key)
 void text_number(struct text *text, const char *key, uint64_t value)
 {
     text_key(text, key);
-    text_uint(text, value);
+    text_uint(text, value < INT64_MAX ? value : INT64_MAX); /* many readers refuse larger ones */
 }
 
 void text_bool(struct text *text, const char *key, bool value)

@@ -28,9 +28,10 @@ struct core_config {
         memory_bytes; /* bytes that all jobs can reserve: see core/rounds/memory.h; 0: no limit */
     /* Time after which a job without workers is gone; 0: DEFAULT_JOB_TIMEOUT_MS. */
     uint64_t job_timeout_ms;
-    uint64_t hash_seed;  /* random seed of hash tables, which is secret from clients */
-    uint64_t uid_seed;   /* random: the uids of new parts begin above it */
-    unsigned fold_tasks; /* one fold is cut into at most this many tasks (1 …) */
+    uint64_t max_body_bytes; /* the largest push that the server takes; 0: no limit */
+    uint64_t hash_seed;      /* random seed of hash tables, which is secret from clients */
+    uint64_t uid_seed;       /* random: the uids of new parts begin above it */
+    unsigned fold_tasks;     /* one fold is cut into at most this many tasks (1 …) */
     /* Smaller sums are not put in shared memory; 0: DEFAULT_SHARE_BYTES_MIN. */
     uint64_t share_bytes_min;
     uint64_t segments_max; /* limit of segments, which need descriptors; 0: LIMIT_SEGMENTS */

@@ -77,7 +77,7 @@ enum {
 
 enum {
     LIMIT_SCALARS = 8,
-    LIMIT_SCALAR_NAME = 31,
+    LIMIT_SCALAR_NAME = 63,
     LIMIT_HOST = 63 /* bytes in the name of a client's host; a longer one is cut */
 };
 
@@ -142,7 +142,7 @@ enum {
 
 #define LIMIT_OUTGOING_BYTES (UINT64_C(64) << 10) /* unsent replies; above it no request is read */
 enum {
-    LIMIT_WAITING_PULLS = 1024,
+    LIMIT_WAITING_PULLS = LIMIT_NODES,  /* so that each node of a job can have its own pull */
     LIMIT_FETCHED_BLOBS = 4,            /* blobs from the store that are being read or sent */
     LIMIT_WAITING_PULL_NODES = 1 << 20, /* most nodes in all waiting pulls together */
     /* A connection is a worker of at most this many jobs, the last ones that it used. */

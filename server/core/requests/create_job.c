@@ -1,5 +1,7 @@
 #include "core/requests/create_job.h"
 
+#include <inttypes.h>
+
 #include "core/elastic/elastic_job.h"
 #include "core/requests/delete_job.h"
 #include "core/requests/runs.h"
@@ -66,6 +68,25 @@ static enum code check_counts(const struct core *core, const struct job *job, st
     return CODE_OK;
 }
 
+static bool exceeds_one_push(const struct core *core, const struct part *part, uint64_t bytes)
+{
+    return !part->is_elastic && core->config.max_body_bytes > 0 &&
+           bytes > core->config.max_body_bytes;
+}
+
+/* No push can divide a node. An elastic job divides its arrays itself. */
+static enum code check_node_sizes(const struct core *core, const struct part *part,
+                                  struct error *error)
+{
+    for (const struct node *n = part->tape.nodes; n < part->tape.nodes + part->tape.size; n++)
+        if (n->requires_grad && exceeds_one_push(core, part, n->bytes))
+            return error_set(error, CODE_TOO_LARGE,
+                             "node %td '%.60s' has %" PRIu64 " bytes, and a push at most %" PRIu64
+                             ". Divide the tensor, or raise GRADFOLDD_MAX_BODY_BYTES",
+                             n - part->tape.nodes, n->name, n->bytes, core->config.max_body_bytes);
+    return CODE_OK;
+}
+
 /* Takes the part of the event's draft, if there is room for it. */
 static enum code create_part(struct core *core, const struct event *event, const struct job *job,
                              struct reply *reply)
@@ -76,6 +97,12 @@ static enum code create_part(struct core *core, const struct event *event, const
         return error->code;
     if (check_counts(core, job, reply) != CODE_OK)
         return error->code;
+    if (check_node_sizes(core, part, error) != CODE_OK)
+        return error->code;
+    /* Each worker then needs several pushes, which a quorum makes the server hold. */
+    const bool must_hold = part_has_quorum(part) && exceeds_one_push(core, part, part->grads_bytes);
+    if (must_hold)
+        admission_note_holding(part);
     if (admission_check(core, job, part, &part->needs, reply) != CODE_OK)
         return error->code;
     if (record_check_room(core, part, error) != CODE_OK)
@@ -93,6 +120,8 @@ static enum code create_part(struct core *core, const struct event *event, const
                                .round = round_open(part)->number,
                                .spec = event->spec,
                                .uid = part->uid});
+    if (must_hold) /* a restart plans the part without this knowledge */
+        record_reservation(core, part);
     if (part->kind == PART_GRADIENTS)
         part->job->elastic->placement.has_part = true;
     if (is_replica) {

@@ -5,6 +5,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/utf8.h"
 #include "core/rounds/part.h"
 #include "core/state.h"
 
@@ -68,6 +69,14 @@ static void add_scalar(struct worker_trace *trace, const struct kept_scalar *sca
     trace->n_scalars += i == trace->n_scalars;
 }
 
+static bool is_printable(const char *name, size_t n)
+{
+    char clean[LIMIT_SCALAR_NAME + 1];
+    memcpy(clean, name, n + 1);
+    utf8_clean(clean);
+    return strcmp(clean, name) == 0;
+}
+
 enum code scalars_check(const struct push_offer *offer, struct error *error)
 {
     if (offer->n_scalars > LIMIT_SCALARS)
@@ -77,9 +86,10 @@ enum code scalars_check(const struct push_offer *offer, struct error *error)
     for (size_t i = 0; i < offer->n_scalars; i++) {
         const char *name = offer->scalars[i].name;
         size_t n = strlen(name);
-        if (n == 0 || n > LIMIT_SCALAR_NAME || name_span(name) < n)
+        if (n == 0 || n > LIMIT_SCALAR_NAME || !is_printable(name, n))
             return error_set(error, CODE_INVALID_ARGUMENT,
-                             "the name of a scalar has 1 to %d of the characters A-Z a-z 0-9 . _ -",
+                             "the name of a scalar is a text of 1 to %d bytes in UTF-8, without "
+                             "control characters",
                              LIMIT_SCALAR_NAME);
     }
     return CODE_OK;

@@ -98,11 +98,11 @@ class History(ServerCase):
         for scalars in (
             [scalar("a", 1)] * 9,
             [scalar("", 1)],
-            [scalar("a b", 1)],
-            [scalar("n" * 32, 1)],
+            [scalar("a\nb", 1)],
+            [scalar("n" * 64, 1)],
         ):
             self.push(job, code=wire.INVALID_ARGUMENT, scalars=scalars)
-        self.accept(job, scalars=[scalar("n" * 31, 1)] * 8)
+        self.accept(job, scalars=[scalar("n" * 63, 1)] * 8)
 
     def test_refused_gradients_are_events_with_names(self):
         job = self.create([node(F32, [2], name="layer.weight")], 2)

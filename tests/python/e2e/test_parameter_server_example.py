@@ -128,7 +128,10 @@ def test_a_second_run_says_that_the_job_has_finished_and_prints_no_model(address
 
 
 def test_other_jobs_cannot_take_the_memory_of_the_trained_model():
-    with gradfold.testing.Server(memory="16MiB") as server, server.connect() as client:
+    with (
+        gradfold.testing.server(memory="16MiB") as server,
+        gradfold.connect(server.address) as client,
+    ):
         command = [f"{EXAMPLES}/parameter_server.py", f"--server={server.address}", "--steps=3"]
         run_all([[*command, role] for role in ("--optimizer", "--worker=0")])
         for number in range(64):
