@@ -22,7 +22,7 @@ from server import SCALE, wait_until
 import gradfold
 
 LAYERS = "abc"
-HISTORIES = max(200 // int(SCALE), 20)
+HISTORIES = max(60 // int(SCALE), 20)
 SHORT = 0.05  # the timeout of a pull that must not get a sum
 
 

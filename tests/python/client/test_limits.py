@@ -45,7 +45,8 @@ def test_a_quorum_job_that_needs_several_pushes_gets_their_memory_or_is_refused(
             with pytest.raises(gradfold.ResourceExhausted, match="cannot create"):
                 client.create_job("many", model, world_size=40, quorum=39)
             client.create_job("few", model, world_size=16, quorum=15, grace=60)
-        own.restart()
+        own.kill()
+        own.start()
         with gradfold.connect(own.address) as client:
             with pytest.raises(gradfold.ResourceExhausted):
                 client.create_job("rival", model, world_size=2, retain_rounds=2)
