@@ -44,6 +44,7 @@ int __wrap_connect(int fd, const struct sockaddr *address, socklen_t length);
 int __wrap_poll(struct pollfd *fds, nfds_t n, int timeout_ms);
 int __wrap___poll_chk(struct pollfd *fds, nfds_t n, int timeout_ms, size_t room);
 int __wrap_clock_gettime(clockid_t clock, struct timespec *now);
+int __real_connect(int fd, const struct sockaddr *address, socklen_t length);
 int __real_poll(struct pollfd *fds, nfds_t n, int timeout_ms);
 
 /* -- Frames -- */
@@ -250,8 +251,8 @@ static void serve(void)
 int __wrap_connect(int fd, const struct sockaddr *address, socklen_t length)
 {
     int fds[2];
-    (void)address;
-    (void)length;
+    if (address->sa_family == AF_NETLINK) /* the client asks the kernel whose server this is */
+        return __real_connect(fd, address, length);
     hang_up();
     if (peer.answers.n == 0) {
         errno = ECONNREFUSED;

@@ -97,7 +97,7 @@ class Jobs(Case):
 
     @unittest.skipUnless(os.geteuid() == 0, "needs root to run the command as another user")
     def test_ping_names_the_group_that_may_share_memory(self):
-        with Server(unix=True) as server:
+        with Server("--local=open", unix=True) as server:
             os.chmod(server.folder.name, 0o755)
             program = shutil.copy(binary(), server.folder.name)  # the build may be in /root
             advice = (

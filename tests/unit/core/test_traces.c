@@ -64,7 +64,7 @@ static void names_of_scalars_are_checked(void **state)
     char longest[LIMIT_SCALAR_NAME + 2];
     memset(longest, 'x', sizeof longest);
     longest[LIMIT_SCALAR_NAME + 1] = '\0';
-    const struct scalar wrong[] = {{"", 1}, {"a b", 1}, {"\"", 1}, {longest, 1}};
+    const struct scalar wrong[] = {{"", 1}, {"a\nb", 1}, {"\xff", 1}, {longest, 1}};
     for (size_t i = 0; i < sizeof wrong / sizeof *wrong; i++)
         assert_code(push_with(f, 0, 1, 1, &wrong[i], 1), CODE_INVALID_ARGUMENT);
     const struct scalar right = {longest + 1, 1};

@@ -150,7 +150,7 @@ static void variables_are_named_in_the_message(void **state)
         {"GRADFOLDD_LISTEN=", "GRADFOLDD_LISTEN '': expected ADDR:PORT"},
         {"GRADFOLDD_LISTEN=127.0.0.1:1;[::1]:1", "GRADFOLDD_LISTEN"},
         {"GRADFOLDD_TLS_KEY=key.pem", "GRADFOLDD_TLS_KEY 'key.pem': --tls-cert is missing"},
-        {"GRADFOLDD_LOCAL=shut", "GRADFOLDD_LOCAL 'shut': expected open or token"},
+        {"GRADFOLDD_LOCAL=shut", "GRADFOLDD_LOCAL 'shut': expected open, token or own"},
         {"GRADFOLDD_INSECURE=2", "GRADFOLDD_INSECURE '2': expected on or off"},
         {"GRADFOLDD_PORT_FILE=", "GRADFOLDD_PORT_FILE '': expected PATH"},
         {"GRADFOLDD_LOG_FORMAT=j\nson", "GRADFOLDD_LOG_FORMAT 'j?son': it contains a line break"},
