@@ -36,11 +36,13 @@ static void admin_make_room(struct admin *admin)
         http_drop_oldest(admin);
 }
 
-/* Returns false if the connection must be closed. */
+/* Returns false if the connection must be closed. A client of this machine can choose any of the
+ * machine's addresses as its own, and only a server with credentials then asks for a token. */
 static bool admin_find_owner(const struct admin *admin, int fd, struct http_peer *peer)
 {
-    return !address_is_loopback(&peer->address.any) ||
-           strangers_find(&admin->config.local, fd, peer->entrance == ENTRANCE_UNIX_SOCKET,
+    if (admin->config.credentials != NULL && !address_is_loopback(&peer->address.any))
+        return true;
+    return strangers_find(&admin->config.local, fd, peer->entrance == ENTRANCE_UNIX_SOCKET,
                           &peer->local);
 }
 
