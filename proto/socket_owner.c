@@ -16,7 +16,8 @@
 
 enum {
     FIRST_ORDINARY_UID = 1000, /* UID_MIN of login.defs(5) */
-    DEFAULT_OVERFLOW_ID = 65534
+    DEFAULT_OVERFLOW_ID = 65534,
+    LOOPBACK_DEVICE = 1 /* its index in each network namespace */
 };
 
 /* -- Ids -- */
@@ -80,6 +81,7 @@ static bool ask_kernel(const struct ip_address *near, const struct ip_address *f
                  .body = {.sdiag_family = (uint8_t)near->any.sa_family,
                           .sdiag_protocol = IPPROTO_TCP,
                           .idiag_states = UINT32_MAX,
+                          .id.idiag_if = LOOPBACK_DEVICE, /* finds unbound sockets, too */
                           .id.idiag_cookie = {INET_DIAG_NOCOOKIE, INET_DIAG_NOCOOKIE}}};
     struct {
         struct nlmsghdr head;
