@@ -255,10 +255,14 @@ static void link_greeting_ends(struct link *link, uint64_t now_ms)
 {
     struct hello_answer answer = *hello_answer(link->greeting);
     if (link->tcp.fd >= 0 && strcmp(answer.proof, link->server.proof) != 0) {
+        /* A ticket ends with its TCP connection, so the next attempt may succeed. */
+        gf_error error;
+        report(&error, GF_UNAVAILABLE, "the Unix socket '%s' does not know the server's ticket",
+               link->server.unix_path);
         if (link_has_spare_tcp(link))
             link_stay_on_tcp(link);
         else
-            link_refused_as_stranger(link, false);
+            link_broke(link, &error);
         return;
     }
     const struct link *owner = link_other_owner(link, answer.server_id);

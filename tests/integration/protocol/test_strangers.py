@@ -9,10 +9,12 @@ import subprocess
 import tempfile
 import urllib.error
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 import wire
+from network import SERVER, Host, can_make_networks
 from server import Server, binary
 from wire import F32, OK, PERMISSION_DENIED
 
@@ -108,6 +110,22 @@ def http_status(user, address, path):
             return error.code
 
 
+def http_status_through(client, address):
+    with client:
+        client.settimeout(wire.DEADLINE)
+        client.connect(address)
+        client.sendall(b"GET /v1/jobs HTTP/1.0\r\n\r\n")
+        with client.makefile("rb") as answer:
+            return int(answer.readline().split()[1])
+
+
+def socket_of(user, device=b""):
+    with acting_as(user):
+        made = socket.socket()
+    made.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device)
+    return made
+
+
 def spec_of(name):
     return wire.new("JobSpec", name=name, nodes=[wire.node(F32, [2])], world_size=1)
 
@@ -179,6 +197,58 @@ def test_a_stranger_gets_only_health_and_metrics_on_the_extra_address(machine, l
         for path in "/", "/v1/jobs", "/v1/jobs/model":
             assert http_status(BOB, server.admin, path) == refusal
         assert http_status(SERVICE, server.admin, "/v1/jobs") == 200
+
+
+def test_the_source_address_of_a_client_does_not_hide_its_user(machine, tmp_path):
+    if not can_make_networks():
+        pytest.skip("needs iproute2")
+
+    def ask_from_another_address(host):  # only this thread and its children change their network
+        host.move_in()
+        with machine.server(SERVICE) as server:
+            clients = [socket_of(BOB), socket_of(SERVICE)]
+            for client in clients:
+                client.bind((SERVER, 0))
+            return [http_status_through(client, server.admin) for client in clients]
+
+    with contextlib.closing(Host(tmp_path, "host")) as host, ThreadPoolExecutor(1) as thread:
+        host.shell(f"ip address add {SERVER}/32 dev lo")
+        assert thread.submit(ask_from_another_address, host).result() == [403, 200]
+
+
+def test_a_socket_that_is_bound_to_the_loopback_device_has_its_owner(machine):
+    with machine.server(SERVICE) as server:
+        assert http_status_through(socket_of(SERVICE, b"lo"), server.admin) == 200
+        assert http_status_through(socket_of(BOB, b"lo"), server.admin) == 403
+    with socket_of(BOB, b"lo") as listener:
+        listener.bind(("127.0.0.1", 0))
+        listener.listen()
+        assert not machine.admits(ALICE, "{}:{}".format(*listener.getsockname()))
+        assert all(f"another user (uid {BOB})" in said for said in machine.said)
+
+
+def test_a_member_whose_ticket_has_ended_gets_a_new_one(machine):
+    """A ticket ends with a restart, or if many clients connect at once. Here it is used up."""
+    moved = f"{machine.socket}.moved"
+    with (
+        machine.server(SERVICE) as server,
+        socket.socket(socket.AF_UNIX) as relay,
+        ThreadPoolExecutor(1) as thread,
+    ):
+        os.rename(machine.socket, moved)
+        relay.settimeout(wire.DEADLINE)
+        relay.bind(machine.socket)
+        os.chmod(machine.socket, 0o660)
+        relay.listen()
+        member = thread.submit(machine.ctl, ALICE, server, "jobs", groups=[TEAM])
+        with relay.accept()[0] as client, contextlib.closing(wire.Connection(moved)) as conn:
+            os.rename(moved, machine.socket)
+            hello = client.recv(4096)
+            for _ in range(2):
+                conn.send_raw(hello)
+                answer = conn.sock.recv(4096)
+            client.sendall(answer)
+            assert member.result()[0] == 0, member.result()
 
 
 def test_the_admin_key_admits_a_stranger(machine):
