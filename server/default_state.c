@@ -31,12 +31,19 @@ struct choice {
     unsigned n_with_jobs;          /* number of such directories */
 };
 
-static bool is_in_use(struct ip_address address)
+/* Returns 0 or an errno. */
+static int try_to_bind(struct ip_address address)
 {
     const int fd = ip_address_bind(&address, 0);
-    if (fd >= 0)
-        close(fd);
-    return fd < 0 && errno == EADDRINUSE;
+    if (fd < 0)
+        return errno;
+    close(fd);
+    return 0;
+}
+
+static bool is_in_use(struct ip_address address)
+{
+    return try_to_bind(address) == EADDRINUSE;
 }
 
 static bool has_port(const struct server_options *o, unsigned port)
@@ -55,7 +62,8 @@ static enum code join(char path[static OPTIONS_PATH_MAX], const char *folder, co
                : error_set(error, CODE_UNAVAILABLE, "the path of the identity is too long");
 }
 
-/* A server that has the directory but not its address is starting or stopping, so it is awaited. */
+/* A server that has the directory but not its address is starting or stopping, so it is awaited.
+ * If this machine lacks the address, that server runs on another one with the same home. */
 static enum code consider(struct choice *c, const char *path, struct ip_address address,
                           struct error *error)
 {
@@ -63,6 +71,8 @@ static enum code consider(struct choice *c, const char *path, struct ip_address 
     bool has_jobs = false;
     for (unsigned ms = 0; !is_in_use(address); ms += RETRY_MS) {
         if (store_has_jobs(path, &config, &has_jobs, error) == CODE_OK)
+            break;
+        if (error->code == CODE_UNAVAILABLE && try_to_bind(address) == EADDRNOTAVAIL)
             break;
         if (error->code != CODE_UNAVAILABLE || ms >= STOPPING_MS)
             return error->code;

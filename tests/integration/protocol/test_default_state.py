@@ -129,6 +129,14 @@ def test_two_servers_with_one_port_keep_their_own_jobs(home):
             assert create(first, "a").code == create(second, "b").code == OK
 
 
+def test_a_server_of_another_machine_with_the_same_home_keeps_its_directory(home):
+    with Server(f"--state-dir={home.directory('192.0.2.1')}") as distant:
+        assert create(distant, "job").code == OK
+        with home.server() as server:
+            assert jobs_of(server) == []
+        assert call(distant, *final_push("job")).code == OK
+
+
 def test_an_old_directory_without_jobs_does_not_hide_one_with_jobs(home):
     home.leave_directory("127.0.0.2")
     home.leave_directory("127.0.0.3", "model")
