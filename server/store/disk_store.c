@@ -931,6 +931,7 @@ static int continue_old_log(struct disk_store *w, struct old_log *old)
     w->log.is_lazy = w->store.lazy;
     w->taken = w->copy.head->end;
     w->compacts = w->full = false;
+    w->almost_full = !disk_log_fits(&w->log, w->sizes.ahead / 2); /* pushes must leave the rest */
     postpone_compaction(w, w->log.end);
     return disk_sync(w->disk, DISK_LOG);
 }

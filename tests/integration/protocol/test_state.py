@@ -9,6 +9,7 @@ from small_disk import SmallDisk
 from wire import ACCEPTED, DUPLICATE, F32, OK, UNAVAILABLE
 
 NODE = 8192  # elements: such bodies lie in the log
+RESTARTS = 40  # a push after each would use up the room that the log has kept
 GRACE_MS = 3000
 
 
@@ -107,6 +108,18 @@ class SmallStateDirectory(ServerCase):
             self.assertEqual([job in jobs for job in (small, large, later)], [True, False, True])
             self.assertEqual(self.pull_closed(small)[1][0], [3] * NODE)
             self.disk.free()
+
+    def test_restarts_on_a_full_file_system_keep_room_to_delete_a_job(self):
+        job = self.vector_job(NODE)
+        self.disk.fill()
+        self.addCleanup(self.restart)
+        self.addCleanup(self.disk.free)
+        accepted = 0
+        for _ in range(RESTARTS):
+            self.restart()
+            accepted += self.send(job, 0, accepted) == ACCEPTED
+        self.assertLess(accepted, RESTARTS)
+        self.expect(self.conn.call("delete_job", job=job), OK)
 
 
 class SmallStateDirectoryOnDisk(SmallStateDirectory):
