@@ -188,11 +188,28 @@ enum code socket_check_tcp_server(int fd, struct error *error)
     return check_server(acceptor != SOCKET_NO_OWNER ? acceptor : listener, error);
 }
 
+static bool is_of_another_machine(struct ip_address address)
+{
+    address.v4.sin_port = 0; /* IPv6 has its port at the same place */
+    const int fd = ip_address_bind(&address, 0);
+    if (fd >= 0)
+        close(fd);
+    return fd < 0 && errno == EADDRNOTAVAIL;
+}
+
 enum code socket_check_listener(const struct sockaddr *address, struct error *error)
 {
-    struct ip_address near = {.length = 0};
+    const bool is_v4 = address->sa_family == AF_INET;
+    struct ip_address near = {.length = is_v4 ? sizeof near.v4 : sizeof near.v6};
     uid_t owner;
-    memcpy(&near.any, address, address->sa_family == AF_INET ? sizeof near.v4 : sizeof near.v6);
+    memcpy(&near.any, address, near.length);
+    if (is_of_another_machine(near)) /* the kernel would answer with a listener of all addresses */
+        return CODE_OK;
+    /* A connection to 0.0.0.0 or [::] leads to loopback. */
+    if (is_v4 && near.v4.sin_addr.s_addr == htonl(INADDR_ANY))
+        near.v4.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
+    if (!is_v4 && IN6_IS_ADDR_UNSPECIFIED(&near.v6.sin6_addr))
+        near.v6.sin6_addr = in6addr_loopback;
     return ask_kernel(&near, NULL, &owner) ? check_server(owner, error)
                                            : report_no_resources(error);
 }

@@ -32,7 +32,7 @@ bool socket_peer_has_group(int fd, gid_t group);
 /* fd: a TCP connection to a loopback address. */
 MUST_USE enum code socket_check_tcp_server(int fd, struct error *error);
 
-/* Checks whoever listens at a loopback address. */
+/* Checks whoever listens at the address, if it is one of this machine. */
 MUST_USE enum code socket_check_listener(const struct sockaddr *address, struct error *error);
 
 /* Also accepts a server whose socket has a group of this process: its user has invited that group.

@@ -279,6 +279,25 @@ def test_a_client_sends_nothing_to_a_program_of_another_ordinary_user(machine, f
                     assert accepted.recv(1) == b""
 
 
+def test_the_tool_checks_the_listener_that_its_address_leads_to(machine, tmp_path):
+    if not can_make_networks():
+        pytest.skip("needs iproute2")
+
+    def ask(host, bound, asked):
+        host.move_in()
+        with socket_of(BOB) as listener:
+            listener.bind((bound, 0))
+            listener.listen()
+            _, said = machine.ctl(ALICE, f"{asked}:{listener.getsockname()[1]}", "status")
+        return "another user" in said
+
+    with contextlib.closing(Host(tmp_path, "host")) as host, ThreadPoolExecutor(1) as thread:
+        host.shell(f"ip address add {SERVER}/32 dev lo")
+        assert not thread.submit(ask, host, "0.0.0.0", "192.0.2.1").result()
+        assert thread.submit(ask, host, "0.0.0.0", SERVER).result()
+        assert thread.submit(ask, host, "127.0.0.1", "0.0.0.0").result()
+
+
 def test_a_colleague_uses_a_shared_server_by_its_group_or_by_a_setting(machine):
     with machine.server(ALICE, "--local=open") as server:
         assert machine.admits(ALICE, server) and not machine.admits(BOB, server)
