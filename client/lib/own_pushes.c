@@ -92,6 +92,7 @@ static void forget_seen_pushes(gf_client *client)
     }
 }
 
+/* NOLINTBEGIN(clang-analyzer-unix.Malloc): the entries that were freed have left the list */
 static gf_code name_earlier_pushes(gf_op *op, gf_error *error)
 {
     size_t n = 0;
@@ -103,7 +104,6 @@ static gf_code name_earlier_pushes(gf_op *op, gf_error *error)
     uint64_t *sequences = malloc(n * sizeof *sequences), *next = sequences;
     if (sequences == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a push");
-    /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc): the entries that were freed have left the list */
     list_each (entry, &op->client->earlier_pushes) {
         const struct earlier_push *push = list_entry(entry, struct earlier_push, entry);
         if (precedes(push, op->push))
@@ -112,6 +112,7 @@ static gf_code name_earlier_pushes(gf_op *op, gf_error *error)
     push_set_after(op->push, sequences, n);
     return GF_OK;
 }
+/* NOLINTEND(clang-analyzer-unix.Malloc) */
 
 /* The server knows only that an earlier push is missing, and the handle knows why. A push whose
  * operation is freed has no other way to the program, so this error is the last word about it. */

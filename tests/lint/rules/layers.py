@@ -135,14 +135,19 @@ SYSTEM_ONLY = {
     "server/memory": PURE_HEADERS | {"fcntl.h", "malloc.h", "sys/mman.h", "unistd.h"},
     "common/fold": PURE_HEADERS | {"immintrin.h", "cpuid.h"},
     "server/core": PURE_HEADERS | {"xxhash.h"},
-    # sockets, but no event loop
+    # sockets and their owners, but no event loop
     "proto": PURE_HEADERS
     | {
         "protobuf-c/protobuf-c.h",
         "netinet/in.h",
         "netinet/tcp.h",
         "arpa/inet.h",
+        "fcntl.h",
+        "linux/inet_diag.h",
+        "linux/netlink.h",
+        "linux/sock_diag.h",
         "sys/socket.h",
+        "sys/stat.h",
         "sys/types.h",
         "sys/uio.h",
         "unistd.h",

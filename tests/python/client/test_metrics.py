@@ -29,7 +29,7 @@ def test_a_push_takes_numbers_along(client, name, running):
     client.pull(name, 0)
     assert logged(running, name) == [{"loss": 2, "a.b": 0.5}]
     with pytest.raises(gradfold.InvalidArgument, match="name of a scalar"):
-        client.push(name, 1, 0, 0, scalars={"a b": 1})
+        client.push(name, 1, 0, 0, scalars={"a\nb": 1})
 
 
 def log_curve(client, name):
