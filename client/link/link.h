@@ -144,7 +144,8 @@ struct link {
     /* Requests. */
     /* requests to send, in the order of submission; only the first can be SENDING */
     struct list queue;
-    struct list awaiting; /* sent requests without an answer, in the order of sending */
+    struct list awaiting;     /* sent requests without an answer, in the order of sending */
+    struct key_tree requests; /* by their ids, from their submission to their end */
     struct heap deadlines;
     _Atomic uint64_t last_id;  /* id of the newest request; chosen without the lock */
     uint64_t refused_until_ms; /* the server has made no buffer, and is not asked again before */

@@ -14,6 +14,7 @@
 #include <sys/uio.h>
 
 #include "base/heap.h"
+#include "base/key_tree.h"
 #include "base/list.h"
 #include "gradfold/types.h"
 #include "proto/header.h"
@@ -86,7 +87,8 @@ struct request {
 
     struct list entry; /* list entry in link.queue, link.awaiting or link.noted */
     enum request_state state;
-    uint64_t id;    /* the id in the protocol */
+    uint64_t id;           /* the id in the protocol */
+    struct key_node by_id; /* entry in link.requests */
     uint64_t order; /* number of the submission: repeated requests keep their place in the queue */
     uint64_t begun_ms;
     uint64_t deadline_ms; /* NEVER: no deadline */

@@ -49,6 +49,7 @@ void request_submit(struct request *request)
     request->order = ++link->last_order;
     request->state = REQUEST_QUEUED;
     request_enqueue(link, request);
+    key_tree_insert(&link->requests, &request->by_id, request->id);
     if (request->deadline_ms != NEVER)
         heap_insert(&link->deadlines, &request->deadline, request->deadline_ms);
 }
@@ -109,6 +110,7 @@ void requests_finalize(struct link *link)
             request_enqueue(link, request);
             continue;
         }
+        key_tree_remove(&request->by_id);
         heap_remove(&link->deadlines, &request->deadline);
         trace_request(request, "ends with %s after %" PRIu64 " ms",
                       gf_code_name(request->outcome.code), clock_now_ms() - request->begun_ms);
@@ -204,13 +206,13 @@ void requests_return(struct link *link)
 
 struct request *request_find(const struct link *link, uint64_t id)
 {
-    list_each (entry, &link->awaiting)
-        if (request_in(entry)->id == id)
-            return request_in(entry);
-    struct list *head = list_first(&link->queue);
-    struct request *first = head != NULL ? request_in(head) : NULL;
-    bool expected = first != NULL && first->state == REQUEST_SENDING && !first->answered;
-    return expected && first->id == id ? first : NULL;
+    struct key_node *node = key_tree_find(&link->requests, id);
+    if (node == NULL)
+        return NULL;
+    struct request *request = list_entry(node, struct request, by_id);
+    const bool is_expected = request->state == REQUEST_AWAITING ||
+                             (request->state == REQUEST_SENDING && !request->answered);
+    return is_expected ? request : NULL;
 }
 
 void requests_fail(struct link *link, bool only_sent, const gf_error *outcome)

@@ -19,6 +19,10 @@
 #include "core/rounds/seats.h"
 #include "core/state.h"
 
+/* The keys of round.awaited are the ids of nodes, and these two. */
+#define AWAITS_WORKERS (UINT64_MAX - 1) /* absent workers, or those that repeat a finished run */
+#define AWAITS_CHECK   UINT64_MAX       /* pull_answer_woken() */
+
 static uint32_t node_at(const struct pull *pull, size_t i)
 {
     return pull->all ? (uint32_t)i : pull->nodes[i];
@@ -102,6 +106,7 @@ static void pull_stop_waiting(struct core *core, struct pull *pull)
     if (list_empty(&pull->peer_link))
         return;
     pull->round = NULL;
+    key_tree_remove(&pull->awaited);
     core->stats.pulls_waiting--;
     pull->reply.peer->n_pulls--;
     pull->reply.peer->n_pull_nodes -= pull->n_nodes;
@@ -148,17 +153,34 @@ static const struct seat *repeating_seat(const struct pull *pull, const struct r
     return seats_find_repeating(round->part, pull->reply.peer);
 }
 
+static bool awaits_workers(const struct pull *pull, const struct round *round)
+{
+    return repeating_seat(pull, round) != NULL ||
+           (round->state == ROUND_OPEN && round->part->n_absent > 0);
+}
+
 static bool pull_ready(struct pull *pull, const struct round *round)
 {
-    if (repeating_seat(pull, round) != NULL)
+    if (awaits_workers(pull, round))
         return false;
     if (round->state == ROUND_CLOSED)
         return true;
-    if (round->state == ROUND_OPEN && round->part->n_absent > 0)
-        return false;
     while (pull->ready < pull->n_nodes && has_final_sum(round, node_at(pull, pull->ready)))
         pull->ready++;
     return pull->ready == pull->n_nodes;
+}
+
+static void set_awaited(struct pull *pull, uint64_t key)
+{
+    key_tree_remove(&pull->awaited);
+    key_tree_insert(&pull->round->awaited, &pull->awaited, key);
+}
+
+/* Call it when pull_ready() has returned false. */
+static void note_awaited(struct pull *pull)
+{
+    set_awaited(pull,
+                awaits_workers(pull, pull->round) ? AWAITS_WORKERS : node_at(pull, pull->ready));
 }
 
 /* From now on, the pull does not need the round. */
@@ -166,6 +188,7 @@ static void take_sums(struct core *core, struct pull *pull, const struct round *
 {
     heap_remove(&core->pull_deadlines, &pull->deadline);
     pull->round = NULL;
+    key_tree_remove(&pull->awaited);
     pull->results = round->results;
     results_ref(pull->results);
     if (pull->view)
@@ -231,20 +254,50 @@ static uint64_t answer_pull(struct core *core, struct update *update, struct pul
     return pull->numbers + NUMBERS_PER_PULL;
 }
 
+/* numbers: the cost of the answers of this step so far. */
+static void answer_if_ready(struct core *core, struct update *update, struct pull *pull,
+                            uint64_t *numbers)
+{
+    if (!pull_ready(pull, pull->round)) {
+        note_awaited(pull);
+        return;
+    }
+    take_sums(core, pull, pull->round);
+    list_remove(&pull->link);
+    if (*numbers < STEP_NUMBERS)
+        *numbers += answer_pull(core, update, pull);
+    else
+        list_append(&core->ready_pulls, &pull->link);
+}
+
 void pull_answer_ready(struct core *core, struct update *update, struct round *round)
 {
     uint64_t numbers = 0;
-    list_each (link, &round->pulls) {
-        struct pull *pull = list_entry(link, struct pull, link);
-        if (!pull_ready(pull, round))
-            continue;
-        take_sums(core, pull, round);
-        list_remove(link);
-        if (numbers < STEP_NUMBERS)
-            numbers += answer_pull(core, update, pull);
-        else
-            list_append(&core->ready_pulls, link);
-    }
+    list_each (link, &round->pulls)
+        answer_if_ready(core, update, list_entry(link, struct pull, link), &numbers);
+}
+
+/* The pull that has waited longest with this key. NULL: there is none. */
+static struct pull *first_awaiting(const struct round *round, uint64_t key)
+{
+    struct key_node *node = key_tree_find(&round->awaited, key);
+    return node == NULL ? NULL : list_entry(node, struct pull, awaited);
+}
+
+void pull_wake(struct round *round, uint64_t awaited)
+{
+    struct pull *pull;
+    while ((pull = first_awaiting(round, awaited)) != NULL)
+        set_awaited(pull, AWAITS_CHECK);
+}
+
+void pull_answer_woken(struct core *core, struct update *update, struct round *round)
+{
+    uint64_t numbers = 0;
+    struct pull *pull;
+    pull_wake(round, AWAITS_WORKERS);
+    while ((pull = first_awaiting(round, AWAITS_CHECK)) != NULL)
+        answer_if_ready(core, update, pull, &numbers);
 }
 
 void pull_resume_round(struct core *core, struct update *update, struct part *part)
@@ -409,6 +462,7 @@ static void wait_for_round(struct core *core, const struct event *event, struct 
     uint64_t wait_ms = event->ask->wait_ms < LIMIT_TIME_MS ? event->ask->wait_ms : LIMIT_TIME_MS;
     pull->round = round;
     list_append(&round->pulls, &pull->link);
+    note_awaited(pull);
     pull_start_waiting(core, pull);
     heap_insert(&core->pull_deadlines, &pull->deadline, event->now_ms + wait_ms);
 }

@@ -2,6 +2,7 @@
 #pragma once
 
 #include "base/heap.h"
+#include "base/key_tree.h"
 #include "core/core.h"
 #include "memory/segment.h"
 
@@ -9,6 +10,7 @@ struct pull {
     struct list link;          /* entry in round.pulls, core.ready_pulls or peer.blob_pulls */
     struct list peer_link;     /* entry in peer.pulls while waiting */
     struct heap_node deadline; /* entry in core.pull_deadlines while waiting */
+    struct key_node awaited;   /* entry in round.awaited while `round` is set */
     struct part *part;         /* the pull holds a reference to its part */
     struct round *round;       /* the round that the pull waits for; NULL: none */
     /* The sums, with a reference; NULL: not answered, or all sums are zero. */
@@ -66,6 +68,11 @@ void pull_ask(struct core *core, const struct event *event, struct update *updat
  * keep their sums and wait for pull_answer_more(). */
 void pull_answer_ready(struct core *core, struct update *update, struct round *round);
 void pull_answer_more(struct core *core, struct update *update);
+
+/* After a fold, pull_answer_woken() does what pull_answer_ready() does, but skips the pulls that
+ * wait for other nodes than those given to pull_wake(). A round can have a fold for each node. */
+void pull_wake(struct round *round, uint64_t awaited);
+void pull_answer_woken(struct core *core, struct update *update, struct round *round);
 
 /* Call it when an absent worker may have returned. If it was the last, the open round goes on. */
 void pull_resume_round(struct core *core, struct update *update, struct part *part);

@@ -1,3 +1,3 @@
-foreach(noun arena bulk_copy heap host_memory mapping must shape)
+foreach(noun arena bulk_copy heap host_memory key_tree mapping must shape)
     gradfold_test(test_base_${noun} SOURCES test_${noun}.c LINKS gradfold_base gradfold_memory)
 endforeach()
