@@ -1,8 +1,10 @@
 """NumPy arrays as arguments and results of the C library."""
 
+import itertools
 import math
 import numbers
 import operator
+from collections.abc import Sequence
 from decimal import Decimal
 from fractions import Fraction
 from typing import Any, NamedTuple
@@ -10,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gradfold._client import leaves
+from gradfold._client import bulk, leaves
 from gradfold._client.dtypes import DTYPES, NAME_OF_NUMPY, NUMPY, QUANTIZED
 from gradfold._client.ffi import NO_TIMEOUT, Struct
 from gradfold._client.guard import Owned
@@ -174,12 +176,15 @@ class Lent:
         }
 
 
-def copy_unless_lent(array: NDArray[Any]) -> NDArray[Any]:
-    """Returns a C-contiguous copy, or the array itself if it shows memory of the library."""
-    owner: object = array
-    while isinstance(owner, np.ndarray):
-        owner = owner.base
-    return array if isinstance(owner, Lent) else array.copy()
+def copies_unless_lent(originals: Sequence[NDArray[Any]]) -> list[NDArray[Any]]:
+    """Returns a C-contiguous copy of each array, or the array if it shows memory of the library."""
+    owners: Sequence[object] = originals
+    while any(map(isinstance, owners, itertools.repeat(np.ndarray))):
+        owners = list(map(getattr, owners, itertools.repeat("base"), owners))
+    is_copied = list(map(operator.not_, map(isinstance, owners, itertools.repeat(Lent))))
+    copies = list(originals)
+    bulk.replace(copies, is_copied, map(np.ndarray.copy, itertools.compress(originals, is_copied)))
+    return copies
 
 
 def lent_array(

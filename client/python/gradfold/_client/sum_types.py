@@ -4,15 +4,19 @@ Before the first push, the array or the bfloat16 that `create_job()` got decides
 a sum is a NumPy array.
 """
 
+import itertools
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from gradfold._client import leaves
+import numpy as np
+from numpy.typing import NDArray
+
+from gradfold._client import bulk, leaves
 from gradfold._client.arrays import Array
-from gradfold._client.dtypes import DTYPES
+from gradfold._client.dtypes import DTYPES, QUANTIZED
 from gradfold._client.job import Node
 from gradfold._client.leaves import LeafType
-from gradfold._client.quantization import Quantized
 
 Libraries = Mapping[int, str]  # the `LeafType.library` for the id of a node
 
@@ -27,38 +31,75 @@ def decides_type(leaf_type: LeafType, node: Node) -> bool:
 
 
 class SumTypes:
-    """The types of the sums of one part of a job.
-
-    Attributes:
-        libraries: Has only the nodes whose sums need a conversion, so it is empty for a program
-            with NumPy alone. It is replaced and never changed, so a pull can keep it.
-    """
+    """The types of the sums of one part of a job."""
 
     def __init__(self) -> None:
-        self.libraries: Libraries = {}
+        self._pushed: dict[int, str] = {}
+        self._converted: dict[int, str] = {}  # is empty for a program with NumPy alone
         self._latest: Libraries = {}
 
     def update(self, libraries: Libraries, nodes: Sequence[Node]) -> None:
         """Takes the libraries of a push or of `create_job()`, and all nodes of the part."""
-        if libraries is self._latest:  # each round usually pushes the same types
+        # Each round usually pushes the same types.
+        if libraries is self._latest or libraries.items() <= self._pushed.items():
+            self._latest = libraries
             return
-        known = {**self.libraries, **libraries}
         # A program must not take the bits of a bfloat16 that it has not pushed for integers.
-        bfloat16_ids = [node_id for node_id, node in enumerate(nodes) if node.dtype == "bf16"]
-        if with_type := [node_id for node_id in bfloat16_ids if node_id in known]:
-            known = dict.fromkeys(bfloat16_ids, known[with_type[0]]) | known
-        self.libraries = {
-            node_id: library
-            for node_id, library in known.items()
-            if node_id < len(nodes) and (library != "numpy" or nodes[node_id].dtype == "bf16")
-        }
+        bfloat16_ids = [node_id for node_id in libraries if nodes[node_id].dtype == "bf16"]
+        if any(node_id not in self._converted for node_id in bfloat16_ids):
+            first_library = libraries[min(bfloat16_ids)]
+            for node_id, node in enumerate(nodes):
+                if node.dtype == "bf16":
+                    self._converted.setdefault(node_id, first_library)
+        for node_id, library in libraries.items():
+            if library != "numpy" or nodes[node_id].dtype == "bf16":
+                self._converted[node_id] = library
+            else:
+                self._converted.pop(node_id, None)
+        self._pushed.update(libraries)
         self._latest = libraries
 
+    def libraries_of(self, ids: Sequence[int]) -> list[str | None]:
+        """Returns the library to which each sum is converted, or [] if no sum is converted."""
+        return list(map(self._converted.get, ids)) if self._converted else []
 
-def convert(array: Array, node: Node, library: str | None) -> Any:
+
+class Converter:
+    """Gives the sums of some nodes the types of their libraries."""
+
+    def __init__(self, nodes: Sequence[Node], libraries: list[str | None]):
+        self.libraries = libraries
+        self._groups = bulk.Groups(zip(libraries, (node.dtype for node in nodes)))
+        self._nodes = self._groups.split(nodes)
+
+    def convert(self, sums: Sequence[Array]) -> Sequence[Any]:
+        """Takes sums that are either all writable or all read-only."""
+        groups = zip(self._groups.places, self._groups.split(sums), self._nodes)
+        return self._groups.join(
+            [_convert_alike(alike, nodes, *kind) for kind, alike, nodes in groups]
+        )
+
+
+def _convert_alike(
+    sums: Sequence[Any], nodes: Sequence[Node], library: str | None, dtype: str
+) -> Sequence[Any]:
+    """For NumPy and PyTorch, no Python code runs for each sum."""
+    if library is None or dtype in QUANTIZED:
+        return sums
+    if library == "numpy":
+        numpy_dtype = _convert(sums[0], nodes[0], library).dtype
+        return list(map(np.ndarray.view, sums, itertools.repeat(numpy_dtype)))
+    if library != "torch" or not sums[0].flags.writeable:
+        return list(map(_convert, sums, nodes, itertools.repeat(library)))
+    torch = sys.modules["torch"]
+    if dtype != "bf16":
+        return list(map(torch.from_numpy, sums))
+    bits = map(torch.from_numpy, map(np.ndarray.view, sums, itertools.repeat(np.dtype("i2"))))
+    return list(map(torch.Tensor.view, bits, itertools.repeat(torch.bfloat16)))
+
+
+def _convert(array: NDArray[Any], node: Node, library: str) -> Any:
     """Returns a sum as an array of the library, or unchanged if the library would lose bits."""
-    if library is None or isinstance(array, Quantized):
-        return array
     if library in ("scalar", "number") and node.shape:  # the server has refused that push
         return array
     if library in ("jax", "weak") and not leaves.jax_has(array.dtype):

@@ -18,16 +18,17 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gradfold import errors
-from gradfold._client import arrays, sum_types, trees
+from gradfold._client import arrays, bulk, leaf_memory, sum_types, trees
 from gradfold._client.arrays import Array, JobAndPart, milliseconds, unsigned
 from gradfold._client.dtypes import QUANTIZED
 from gradfold._client.ffi import CODES, ROUND_STATES, CData, Struct, address_of, ffi, lib, to_str
 from gradfold._client.guard import Guard, Owned
 from gradfold._client.job import Job, Node
-from gradfold._client.leaves import LeafType, any_to_numpy, is_instance, refuse_masked
+from gradfold._client.leaf_memory import KnownLeaves, Memory, Use
+from gradfold._client.leaves import LeafType, any_to_numpy, are_arrays, is_instance, refuse_masked
 from gradfold._client.quantization import Quantized
 from gradfold._client.sum_memory import Spares, SumMaker
-from gradfold._client.sum_types import Libraries
+from gradfold._client.sum_types import Converter, Libraries
 from gradfold._client.trees import Structure, Tree
 
 Scalars = Mapping[str, float]
@@ -36,16 +37,10 @@ WEIGHT_MAX = 2**24
 
 _CACHED_LEAVES_MAX = 2**16  # the number of leaves in all cached layouts of a client
 _KEY_TYPES = (str, int, np.integer)
-_ONLY_NUMPY = {np.ndarray}
-_POINTERS = ffi.typeof("void *[]")
-_ADDRESSES = ffi.typeof("uintptr_t[]")
 _POINTER_BYTES = ffi.sizeof("void *")
 _COUNT_BYTES = ffi.sizeof("uint32_t")
 _PUSH_ARGS_BYTES = ffi.sizeof("gf_push_args")
 _PULL_ARGS_BYTES = ffi.sizeof("gf_pull_args")
-_BUFFERS_AT_ONCE = 256  # 700 new objects that are alive at once start the garbage collector
-_shape_of = operator.attrgetter("shape")
-_dtype_of = operator.attrgetter("dtype")
 
 
 @dataclass(frozen=True)
@@ -117,18 +112,24 @@ def _build_pairs(children: dict[Any, Tree]) -> Tree:
     return list(children.items())
 
 
-def _is_pair(item: object) -> bool:
-    return isinstance(item, (tuple, list)) and len(item) == 2 and isinstance(item[0], _KEY_TYPES)
+def _are_all(items: Iterable[object], types: tuple[type, ...]) -> bool:
+    return all(map(isinstance, items, itertools.repeat(types)))
+
+
+def _are_pairs(items: Sequence[Any]) -> bool:
+    if not _are_all(items, (tuple, list)) or not set(map(len, items)) <= {2}:
+        return False
+    return _are_all(map(operator.itemgetter(0), items), _KEY_TYPES)
 
 
 def flatten_tensors(tensors: Tree) -> tuple[list[Any], Structure]:
     """Flattens the argument `tensors` of a push: a tree, or (key, array) pairs."""
-    if type(tensors) is dict and set(map(type, tensors.values())) == _ONLY_NUMPY:  # the usual case
+    if type(tensors) is dict and are_arrays(tensors.values()):  # the usual case
         return list(tensors.values()), Structure(tuple(tensors))
     tensors = trees.as_container(tensors, "tensors")
-    if type(tensors) in (list, tuple) and all(map(_is_pair, tensors)):
-        keys = tuple(key for key, _ in tensors)
-        return [array for _, array in tensors], Structure(keys, rebuild=_build_pairs)
+    if type(tensors) in (list, tuple) and _are_pairs(tensors):
+        keys = tuple(map(operator.itemgetter(0), tensors))
+        return list(map(operator.itemgetter(1), tensors)), Structure(keys, rebuild=_build_pairs)
     leaves, structure = trees.flatten(tensors)
     assert structure is not None
     return leaves, structure
@@ -137,7 +138,7 @@ def flatten_tensors(tensors: Tree) -> tuple[list[Any], Structure]:
 def flatten_into(into: Tree) -> tuple[list[Any] | None, Structure]:
     """Flattens the argument `into` of a pull. A list of keys has no leaves: it returns None."""
     into = trees.as_container(into, "into")
-    if isinstance(into, (list, tuple)) and all(isinstance(key, _KEY_TYPES) for key in into):
+    if isinstance(into, (list, tuple)) and _are_all(into, _KEY_TYPES):
         return None, Structure(tuple(dict.fromkeys(into)))
     leaves, structure = trees.flatten(into)
     assert structure is not None
@@ -165,21 +166,10 @@ class _Table:
         ffi.memmove(copy, self.entries, self._bytes)
         return copy
 
-    def with_memories(self, memories: Iterable[Any]) -> CData:
-        """Returns a copy whose entries point to the memories. The caller must keep the memories."""
-        count = len(self.entries)
-        addresses = ffi.new(_POINTERS, count)
-        buffers = map(ffi.from_buffer, memories)
-        for first in range(0, count, _BUFFERS_AT_ONCE):
-            end = min(first + _BUFFERS_AT_ONCE, count)
-            addresses[first:end] = itertools.islice(buffers, end - first)
-        return self.with_addresses(addresses)
-
-    def with_addresses(self, addresses: CData) -> CData:
-        """Returns a copy whose entries have the addresses of a C array."""
+    def with_addresses(self, addresses: memoryview) -> CData:
+        """Returns a copy whose entries have the addresses. The caller must keep their memory."""
         copy = self.copy()
-        words = memoryview(ffi.buffer(copy)).cast("P")
-        words[self._addresses] = memoryview(ffi.buffer(addresses)).cast("P")
+        memoryview(ffi.buffer(copy)).cast("P")[self._addresses] = addresses
         return copy
 
 
@@ -193,22 +183,11 @@ _CONTRIBUTIONS = _field_slice("gf_gradient", "contributions", _COUNT_BYTES)
 _WEIGHTS = _field_slice("gf_gradient", "weight", _COUNT_BYTES)
 
 
-class _Kinds(NamedTuple):
-    """What the entries of a push depend on. Each list has an item for each leaf.
+_Kind = tuple[tuple[int, ...], Any, LeafType]  # shape, dtype and type decide the entry of a leaf
 
-    Attributes:
-        leaf_types: None if all leaves are NumPy arrays.
-    """
 
-    shapes: list[tuple[int, ...]]
-    dtypes: list[Any]
-    leaf_types: list[LeafType] | None
-
-    def fit_numpy_arrays(self, leaves: list[Any]) -> bool:
-        """Keeps no object for each leaf, because many would start the garbage collector."""
-        if self.leaf_types is not None or list(map(_dtype_of, leaves)) != self.dtypes:
-            return False
-        return all(map(operator.eq, map(_shape_of, leaves), self.shapes))
+def _kinds_of(contributions: list[tuple[Array, LeafType]]) -> list[_Kind]:
+    return [(array.shape, array.dtype, leaf_type) for array, leaf_type in contributions]
 
 
 class _Tensors(NamedTuple):
@@ -220,13 +199,14 @@ class _Tensors(NamedTuple):
         libraries: The libraries that the leaves come from, which decide the types of the sums.
     """
 
-    kinds: _Kinds
+    kinds: list[_Kind]
     table: _Table
     shapes: list[CData]
     libraries: Libraries
 
 
-_NO_TENSORS = _Tensors(_Kinds([], [], []), _Table(ffi.new("gf_tensor[]", 0)), [], {})
+_NO_TENSORS = _Tensors([], _Table(ffi.new("gf_tensor[]", 0)), [], {})
+_NO_LEAVES = KnownLeaves([])
 
 
 class Layout:
@@ -250,7 +230,9 @@ class Layout:
         ]
         self.nodes = [job.node(node_id) for node_id in self.ids]
         self.is_whole_job = not are_pairs and not any(is_id) and len(paths) == len(job.nodes)
-        self._tensors = _NO_TENSORS  # from the latest push
+        self._latest_push = _NO_LEAVES, _NO_TENSORS
+        self._latest_targets = _NO_LEAVES
+        self._converter: Converter | None = None
 
     def _title(self, index: int) -> str:
         return f"node {self.nodes[index].name or self.ids[index]!r}"
@@ -261,32 +243,25 @@ class Layout:
         Args:
             copies: True borrows no memory of the program, except that of `Client.buffer()`.
         """
-        tensors = self._tensors
-        are_numpy = set(map(type, leaves)) == _ONLY_NUMPY
-        if are_numpy and copies:
-            leaves, copies = list(map(arrays.copy_unless_lent, leaves)), False
-        if are_numpy and tensors.kinds.fit_numpy_arrays(leaves):
-            try:
-                return tensors.table.with_memories(leaves), (leaves, tensors), tensors.libraries
-            except ValueError:  # an array is not contiguous
-                pass
-        contributions = list(map(_contribution, leaves, self.nodes, itertools.repeat(copies)))
-        if are_numpy:
-            kinds = _Kinds(list(map(_shape_of, leaves)), list(map(_dtype_of, leaves)), None)
-        else:
-            kinds = _Kinds(
-                [array.shape for array, _ in contributions],
-                [array.dtype for array, _ in contributions],
-                [leaf_type for _, leaf_type in contributions],
-            )
-        if kinds != tensors.kinds:
-            tensors = self._tensors = self._checked_tensors(kinds, contributions)
-        memories = [arrays.memory_of(array) for array, _ in contributions]
-        return tensors.table.with_memories(memories), (memories, tensors), tensors.libraries
+        known, tensors = self._latest_push
 
-    def _checked_tensors(
-        self, kinds: _Kinds, contributions: list[tuple[Array, LeafType]]
-    ) -> _Tensors:
+        def find_others(places: list[int]) -> Memory | None:
+            others = [_contribution(leaves[i], self.nodes[i], copies) for i in places]
+            if _kinds_of(others) != [tensors.kinds[i] for i in places]:
+                return None
+            return leaf_memory.of_arrays([array for array, _ in others])
+
+        memory = known.find(leaves, Use.COPY if copies else Use.READ, find_others)
+        if memory is None:
+            contributions = list(map(_contribution, leaves, self.nodes, itertools.repeat(copies)))
+            if _kinds_of(contributions) != tensors.kinds:
+                tensors = self._checked_tensors(contributions)
+            numbers = {i for i, node in enumerate(self.nodes) if node._library == "number"}
+            self._latest_push = KnownLeaves(leaves, converted=numbers), tensors
+            memory = leaf_memory.of_arrays([array for array, _ in contributions])
+        return tensors.table.with_addresses(memory.addresses), (memory, tensors), tensors.libraries
+
+    def _checked_tensors(self, contributions: list[tuple[Array, LeafType]]) -> _Tensors:
         entries = ffi.new("gf_tensor[]", len(contributions))
         shapes = []
         libraries = {}
@@ -299,7 +274,7 @@ class Layout:
             entry.dtype = CODES[arrays.dtype_of_leaf(array, leaf_type, what, may_be_bits)]
             shapes.append(ffi.new("uint64_t[]", array.shape))
             entry.node, entry.shape, entry.ndim = self.ids[index], shapes[-1], array.ndim
-        return _Tensors(kinds, _Table(entries), shapes, libraries)
+        return _Tensors(_kinds_of(contributions), _Table(entries), shapes, libraries)
 
     @functools.cached_property
     def gradients(self) -> _Table:
@@ -327,13 +302,30 @@ class Layout:
         """Returns an uninitialized array for each node, and the gf_gradient of each."""
         if self._sum_maker is None:
             fresh = [arrays.empty(node.shape, node.dtype) for node in self.nodes]
-            return fresh, self.gradients.with_memories(map(arrays.memory_of, fresh))
+            return fresh, self.gradients.with_addresses(leaf_memory.of_arrays(fresh).addresses)
         sums, addresses = self._sum_maker.make(spares)
-        return sums, self.gradients.with_addresses(ffi.new(_ADDRESSES, addresses))
+        return sums, self.gradients.with_addresses(bulk.packed(addresses))
 
-    def check_targets(self, leaves: list[Any]) -> None:
-        """Raises unless the library can write the sums of the nodes to the leaves."""
-        for index, leaf in enumerate(leaves):
+    def convert(self, sums: Sequence[Array], libraries: list[str | None]) -> Sequence[Any]:
+        """Gives each sum the type of its library."""
+        converter = self._converter
+        if converter is None or converter.libraries != libraries:
+            converter = self._converter = Converter(self.nodes, libraries)
+        return converter.convert(sums)
+
+    def targets(self, leaves: list[Any]) -> tuple[CData, object]:
+        """Returns the gf_gradient of each leaf of `into`, and the memory that they borrow."""
+        check = functools.partial(self._checked_targets, leaves)
+        memory = self._latest_targets.find(leaves, Use.WRITE, check)
+        if memory is None:
+            memory = check(range(len(leaves)))
+            self._latest_targets = KnownLeaves(leaves)
+        return self.gradients.with_addresses(memory.addresses), memory
+
+    def _checked_targets(self, leaves: list[Any], places: Sequence[int]) -> Memory:
+        """Raises unless the library can write the sums of the nodes to the leaves at the places."""
+        targets = [_memory_of_target(leaves[index]) for index in places]
+        for index, leaf in zip(places, targets):
             what, node = f"cannot pull {self._title(index)}", self.nodes[index]
             arrays.check_writeable(leaf, what)
             dtype = arrays.dtype_name(leaf.dtype, what, may_be_bits=True)
@@ -342,13 +334,14 @@ class Layout:
                     f"{what}: the node is {node.dtype} of the shape {node.shape}, "
                     f"and the array is {dtype} of the shape {leaf.shape}"
                 )
+        return leaf_memory.of_arrays(targets)
 
 
 def _contribution(leaf: Any, node: Node, copies: bool) -> tuple[Array, LeafType]:
     """Returns a leaf as a C-contiguous array. With `copies`, the program cannot change that."""
     if isinstance(leaf, Quantized):
         if copies:
-            leaf = Quantized(leaf.shape, arrays.copy_unless_lent(leaf.memory), leaf.dtype)
+            leaf = Quantized(leaf.shape, arrays.copies_unless_lent([leaf.memory])[0], leaf.dtype)
         return leaf, LeafType("numpy")
     refuse_masked(leaf, f"cannot push to node {node.name!r}")
     array, leaf_type = any_to_numpy(arrays.with_dtype_of_node(leaf, node.dtype))
@@ -359,7 +352,7 @@ def _contribution(leaf: Any, node: Node, copies: bool) -> tuple[Array, LeafType]
         return array.astype(np.float64), leaf_type  # a count, such as `(labels == guesses).sum()`
     is_copy = leaf_type.library == "torch" and not leaf.is_cpu
     if copies and not is_copy:
-        array = arrays.copy_unless_lent(array)
+        [array] = arrays.copies_unless_lent([array])
     return np.asarray(array, order="C"), leaf_type
 
 
@@ -471,7 +464,7 @@ class Pull:
         job_id: The id of the layout's job.
         targets: The program's array for each leaf, or None for new arrays. A view ignores them.
         spares: Memory for new arrays.
-        libraries: Decide the types of new arrays. A node that is missing gets a NumPy array.
+        libraries: The library of each new array. None, or an empty list, means a NumPy array.
     """
 
     def __init__(
@@ -481,7 +474,7 @@ class Pull:
         layout: Layout,
         targets: list[Any] | None,
         spares: Spares,
-        libraries: Libraries,
+        libraries: list[str | None],
         round: int | None,
         wait: bool,
         view: bool,
@@ -491,15 +484,14 @@ class Pull:
             raise ValueError("cannot pull: no node is given")
         self._layout, self._libraries = layout, libraries
         self._sums: Sequence[Array]
+        borrowed = None
         if view:
             self._sums, self._entries = [], layout.gradients.copy()
         elif targets is None:
             self._sums, self._entries = layout.new_sums(spares)
         else:
-            memories = list(map(_memory_of_target, targets))
-            layout.check_targets(memories)
-            self._sums, self._libraries = targets, {}
-            self._entries = layout.gradients.with_memories(map(arrays.memory_of, memories))
+            self._sums, self._libraries = targets, []
+            self._entries, borrowed = layout.targets(targets)
         job, part = _job_and_part(place)
         pointer = ffi.new("gf_pull_args *")
         pointer.size = _PULL_ARGS_BYTES
@@ -508,7 +500,7 @@ class Pull:
         pointer.gradients, pointer.n_gradients = self._entries, len(self._entries)
         pointer.no_wait, pointer.view = not wait, bool(view)
         pointer.timeout_ms = milliseconds(timeout)
-        self.arguments = Struct.around(pointer, (place, job, self._entries, self._sums))
+        self.arguments = Struct.around(pointer, (place, job, self._entries, self._sums, borrowed))
 
     def result(self, result: CData, guard: Guard) -> PullResult:
         """Makes trees from a gf_pull_result, and takes its view."""
@@ -523,8 +515,7 @@ class Pull:
                 for node, entry in zip(nodes, entries)
             ]
         if self._libraries:
-            libraries = map(self._libraries.get, self._layout.ids)
-            sums = list(map(sum_types.convert, sums, nodes, libraries))
+            sums = self._layout.convert(sums, self._libraries)
         counts = memoryview(ffi.buffer(entries)).cast("I")
         return PullResult(
             result.round,

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from gradfold._client.leaves import is_array
+from gradfold._client.leaves import are_arrays, is_array
 
 Tree = Any
 Path = tuple[Any, ...]  # the keys, field names and indices from the root to a leaf
@@ -167,7 +167,7 @@ def _flatten_into(leaves: list[Any], tree: Tree) -> Structure | None:
         leaves.append(tree)
         return None
     keys, children = tuple(container.children), container.children.values()
-    if set(map(type, children)) <= {np.ndarray}:  # the usual case needs no call for each leaf
+    if are_arrays(children):  # the usual case needs no call for each leaf
         leaves.extend(children)
         return Structure(keys, (), container.rebuild)
     structures = tuple([_flatten_into(leaves, child) for child in children])
