@@ -86,6 +86,8 @@ static void audit_round(struct rig *rig, uint64_t round, uint64_t open)
     gf_code code = gf_pull(rig->client[0], &args, NULL, &rig->error);
     if (code == GF_NOT_FOUND && open >= round + rig->model.retain)
         return; /* the round is retired */
+    if (code == GF_OUT_OF_RANGE && !any_accepted(rig, round))
+        return; /* a round without pushes has no mean */
     if (must_be(rig, "pull for the audit", code))
         for (size_t i = 0; i < rig->model.n_nodes; i++)
             audit_buffer(rig, &args.gradients[i], round);

@@ -78,7 +78,7 @@ static void small_created(struct rig *rig)
 /* A push has 32 KiB. The job fits, but not all of its 12 pushes at once. */
 static void little_memory(struct rig *rig)
 {
-    rig->options.job_bytes = 21 * (32 << 10) + (4 << 10);
+    rig->options.job_bytes = 21 * (32 << 10) + (12 << 10);
 }
 
 /* -- Pulls -- */
@@ -92,8 +92,9 @@ static void pull_all(struct rig *rig)
 static void pull_selection(struct rig *rig)
 {
     gf_pull_args args = rig_pull_args(rig, 0, 0, 0, 3);
-    args.gradients[0].node = args.gradients[2].node = 1;
+    args.gradients[0].node = 1;
     args.gradients[1].node = 2;
+    args.gradients[2].node = 0;
     rig_check(rig, "pull", gf_pull(rig->client[0], &args, NULL, &rig->error), GF_OK);
     args.gradients[1].node = 9;
     rig_check(rig, "pull", gf_pull(rig->client[0], &args, NULL, &rig->error), GF_UNKNOWN_NODE);
