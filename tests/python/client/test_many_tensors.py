@@ -213,6 +213,19 @@ def test_a_later_tensor_whose_memory_is_not_its_value_is_converted_or_refused(cl
     )
 
 
+@pytest.mark.parametrize("kind", ["torch float32", "parameter bfloat16"])
+def test_a_later_tensor_cannot_lose_the_memory_that_a_pull_will_write(client, name, kind):
+    make = maker_of(kind)
+    job = job_after_two_rounds(client, name, make)
+    target = make(0 * SQUARE)
+    pull = client.pull_async(job, 2, {"w": target})
+    with pytest.raises(RuntimeError, match="not resizable"):
+        target.untyped_storage().resize_(0)
+    client.push(job, 2, 0, 0, {"w": make(SQUARE)}, final=True)
+    pull.wait()
+    assert target.tolist() == SQUARE.tolist()
+
+
 def test_a_count_of_pytorch_is_converted_for_its_mean_in_each_round(client, name):
     torch = pytest.importorskip("torch")
     job = client.create_job(name, {"w": torch.ones(2), "count": 0}, 1, reduction="mean")

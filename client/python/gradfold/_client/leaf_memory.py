@@ -56,6 +56,14 @@ def _of_numpy(leaves: Sequence[Any], use: Use) -> Memory | None:
     return Memory(bulk.addresses_of(leaves), leaves)
 
 
+def _forbid_resizing(storages: list[Any]) -> None:
+    """`resize_()` would free memory that a pull will write. PyTorch refuses it after `numpy()`."""
+    torch = sys.modules["torch"]
+    resizable = itertools.compress(storages, map(torch.UntypedStorage.resizable, storages))
+    as_bytes = torch.empty(0, dtype=torch.uint8, device="cpu")
+    bulk.run(map(torch.Tensor.numpy, map(as_bytes.set_, resizable)))
+
+
 def _of_torch(leaves: Sequence[Any], use: Use) -> Memory | None:
     tensor = sys.modules["torch"].Tensor
     if not all(map(_is_on_cpu, leaves)) or any(map(tensor.is_neg, leaves)):
@@ -71,6 +79,8 @@ def _of_torch(leaves: Sequence[Any], use: Use) -> Memory | None:
             return None
     # An assignment to `tensor.data` would free memory that only the tensor keeps.
     storages = list(map(tensor.untyped_storage, leaves))
+    if use is Use.WRITE:
+        _forbid_resizing(storages)
     if use is not Use.COPY:
         return Memory(bulk.packed(addresses), storages)
     pointers = map(ffi.cast, itertools.repeat(_POINTER), addresses)
