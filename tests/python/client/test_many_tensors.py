@@ -226,6 +226,13 @@ def test_a_later_tensor_cannot_lose_the_memory_that_a_pull_will_write(client, na
     assert target.tolist() == SQUARE.tolist()
 
 
+def test_a_pull_into_a_negated_view_is_refused(client, name):
+    torch = pytest.importorskip("torch")
+    job = job_after_two_rounds(client, name, torch.tensor)
+    with pytest.raises(ValueError, match="negated view"):
+        client.pull(job, 1, {"w": torch.zeros(2, 2, dtype=torch.complex64).conj().imag})
+
+
 def test_a_count_of_pytorch_is_converted_for_its_mean_in_each_round(client, name):
     torch = pytest.importorskip("torch")
     job = client.create_job(name, {"w": torch.ones(2), "count": 0}, 1, reduction="mean")

@@ -327,6 +327,8 @@ class Layout:
         targets = [_memory_of_target(leaves[index]) for index in places]
         for index, leaf in zip(places, targets):
             what, node = f"cannot pull {self._title(index)}", self.nodes[index]
+            if is_instance(leaves[index], "torch", "Tensor") and leaves[index].is_neg():
+                raise ValueError(f"{what}: the tensor is a negated view. Use tensor.resolve_neg()")
             arrays.check_writeable(leaf, what)
             dtype = arrays.dtype_name(leaf.dtype, what, may_be_bits=True)
             if dtype != node.dtype or leaf.shape != node.shape:
