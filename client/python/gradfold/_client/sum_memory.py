@@ -30,6 +30,7 @@ _PARTS_MAX = 8  # that have spare memory
 _SPARE = "spare"  # the only key of a node's spare place
 _NO_MEMORY = np.empty(0, np.uint8)
 _ARRAY_TYPE: Any = type(ctypes.Array)
+_NEW_ARRAY: Any = np.ndarray
 
 
 class _Memory(weakref.ref[Any]):
@@ -120,7 +121,7 @@ class _Leased:
 
     def make(self, spares: Spares) -> _Sums:
         leases = _leases(list(map(spares.__getitem__, self._ids)), self._sizes, self._bytes_types)
-        sums: list[NDArray[Any]] = list(map(np.ndarray, self._shapes, self._dtypes, leases))
+        sums = list(map(_NEW_ARRAY, self._shapes, self._dtypes, leases))
         return sums, list(map(ctypes.addressof, leases))
 
 
