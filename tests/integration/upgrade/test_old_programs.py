@@ -87,7 +87,7 @@ def test_elastic_workers_in_c_end_with_one_model(release, printed, tmp_path, wit
         (tmp_path / name).symlink_to(release / name)
     commands = printed("docs/recipes.md", "cc -o worker", "sh")
     said = run_script(tmp_path, f"serve c-digits\n{commands}\nwait $!")
-    results = re.findall(r"test accuracy 86.5 %, weights \w+", said)
+    results = re.findall(r"test accuracy 86.5 %, weights \w{16}", said)
     assert len(results) >= 2 and len(set(results)) == 1, said
 
 

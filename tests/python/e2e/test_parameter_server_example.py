@@ -145,7 +145,7 @@ def test_the_commands_of_the_guide_train(tmp_path):
     (tmp_path / "client").symlink_to(f"{EXAMPLES}/..")
     commands = pasted("docs/push-pull.md", "--optimizer")
     said = run_script(tmp_path, f"serve '{JOB}*'\ndisown\n{commands}\nwait")
-    results = re.findall(r"test accuracy.*", said)
+    results = re.findall(r"test accuracy \S+ %, weights \w{16}", said)  # lines can join
     assert len(results) + said.count("has finished already") == 4, said  # a worker may be late
     assert_same_trained_weights(results)
 
