@@ -37,6 +37,9 @@ def addresses_of(arrays: Sequence[Any], are_written: bool = False) -> memoryview
         ValueError: An array is not C-contiguous, or is read-only although it is to be written.
     """
     count = len(arrays)
+    if count == 1:  # the loops below cost more than the address itself
+        only = ffi.new(_POINTERS, [ffi.from_buffer(_BYTES, arrays[0], are_written)])
+        return memoryview(ffi.buffer(only)).cast("P")
     addresses = ffi.new(_POINTERS, count)
     buffers = map(ffi.from_buffer, itertools.repeat(_BYTES), arrays, itertools.repeat(are_written))
     for first in range(0, count, _BUFFERS_AT_ONCE):
