@@ -29,7 +29,8 @@ struct fused_sum {
 bool fused_sum_applies(const struct fused_sum *sum);
 
 /* Writes the correctly rounded sums of the elements [from, end). Returns the first element that it
- * has declined, or `end`. fused_sum_applies() must be true. out: may be one of the terms. */
+ * has declined, or `end`. All that it writes is finite. fused_sum_applies() must be true. out: may
+ * be one of the terms. */
 size_t fused_sum(const struct fused_sum *sum, size_t from, size_t end, uint8_t *out);
 
 /* Up to FUSED_BATCH elements of an array with scales. The first one begins a block. */

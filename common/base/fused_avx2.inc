@@ -20,6 +20,7 @@ enum {
     /* Magnitudes of f32, as bits. Between TINY and HUGE, a scale or a mean is a normal number. */
     BITS_TINY = 0x08000000, /* 2^-111 */
     BITS_HUGE = 0x7b000000, /* 2^119 */
+    BITS_BF16_MAX = 0x7f7f0000,
     BITS_INFINITY = 0x7f800000,
 };
 
@@ -124,7 +125,7 @@ PART floats8 terms_add(struct sum_kind kind, const uint8_t *const *terms, size_t
         total = next;
     }
     const integers8 magnitudes = magnitudes_of(total);
-    *declined |= magnitudes > BITS_INFINITY - 1;
+    *declined |= magnitudes > BITS_BF16_MAX;
     if (!kind.is_mean)
         return total;
     *declined |= (magnitudes > 0) & (magnitudes < BITS_TINY);

@@ -15,11 +15,11 @@
  * 3. Otherwise, the block is converted to the next tier, and step 1 is repeated. If there is no
  *    memory for that tier, the block stays unchanged, and the caller must keep the tensors.
  *
- * Reading. The exact sum is rounded once, by the fastest of three methods that is exact:
+ * Reading. What the direct sum (direct.h) does not cover is added and rounded once, by the fastest
+ * of three methods that is exact:
  *
  *   one pass   adds in registers. It requires that there is no accumulator, and at most eight
- *              tensors of the node's dtype, whose weights are 1 or cancel in a mean. Two tensors
- *              of f32, or up to eight of bf16, are added in f32 (base/fused.h)
+ *              tensors of the node's dtype, whose weights are 1 or cancel in a mean
  *   scratch    adds the accumulator and the other tensors in a buffer that fits the L1 cache
  *   wide       adds a chunk again in integers, if it needs tier 2
  *
@@ -43,7 +43,6 @@
 #include <math.h>
 #include <string.h>
 
-#include "base/fused.h"
 #include "fold/kernels.h"
 #include "fold/policy.h"
 #include "fold/wide.h"
@@ -264,15 +263,6 @@ static void read_one_pass(const struct readout *r, uint64_t block, struct block_
     const struct float_kernels *kernels = &kernels_chosen()->of[r->rule->dtype];
     unsigned n = span_padded(span);
     unsigned at = 0;
-    const struct fused_sum few = {
-        .dtype = g->dtype, .terms = g->data, .n_terms = g->count, .is_mean = divisor > 1};
-    if (kernels_chosen()->uses_fused && (divisor == 1 || divisor == g->count) &&
-        fused_sum_applies(&few)) {
-        /* A chunk that is declined twice leaves the rest of the block to the general code. */
-        while ((at = (unsigned)fused_sum(&few, at, n, out)) < n &&
-               kernels->sum(g, out, at, at + CHUNK, divisor) > at)
-            at += CHUNK;
-    }
     while ((at = (unsigned)kernels->sum(g, out, at, n, divisor)) < n) {
         read_wide(r, block, span, at, out);
         at += CHUNK;

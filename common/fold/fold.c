@@ -6,6 +6,7 @@
 
 #include "base/checked.h"
 #include "base/fused.h"
+#include "fold/direct.h"
 #include "fold/kernels.h"
 #include "fold/packed.h"
 #include "fold/policy.h"
@@ -239,8 +240,26 @@ void accumulator_clear(struct accumulator *acc)
 
 /* -- Read-out ---------------------------------------------------------------------------------- */
 
-/* Writes the sums of a block to out. A span shorter than a chunk goes through a buffer, since
+enum fold_outcome {
+    FOLD_FINITE,      /* all results are known to be finite and in range */
+    FOLD_UNCHECKED,   /* a result may be a NaN or an infinity */
+    FOLD_OUT_OF_RANGE /* a sum of integers does not fit its dtype */
+};
+
+/* Writes the sums of a span to out. A span shorter than a chunk goes through a buffer, since
  * policies write whole chunks. */
+static bool read_span(const struct readout *r, struct block_span span, unsigned char *out)
+{
+    unsigned char padded[CHUNK_BYTES_MAX];
+    const bool whole = span.n >= CHUNK;
+    const bool in_range =
+        policy_of(r->rule)->read(r, span.first / FOLD_BLOCK, span, whole ? out : padded);
+    if (!whole)
+        memcpy(out, padded, span.n * dtype_size(r->rule->dtype));
+    return in_range;
+}
+
+/* Writes the sums of a block to out. */
 static bool read_block(const struct readout *r, uint64_t block, uint64_t elements,
                        unsigned char *out)
 {
@@ -252,15 +271,34 @@ static bool read_block(const struct readout *r, uint64_t block, uint64_t element
     struct block_span spans[2];
     unsigned count = block_spans(elements, block, spans);
     bool in_range = true;
-    for (unsigned i = 0; i < count; i++) {
-        unsigned char *at = out + spans[i].first % FOLD_BLOCK * size;
-        unsigned char padded[CHUNK_BYTES_MAX];
-        bool whole = spans[i].n >= CHUNK;
-        in_range &= policy_of(r->rule)->read(r, block, spans[i], whole ? at : padded);
-        if (!whole)
-            memcpy(at, padded, spans[i].n * size);
-    }
+    for (unsigned i = 0; i < count; i++)
+        in_range &= read_span(r, spans[i], out + spans[i].first % FOLD_BLOCK * size);
     return in_range;
+}
+
+/* Writes the sums of the elements [at, end) of a node. The policy computes the chunks that the
+ * direct sum declines, and a last chunk that is incomplete. */
+static enum fold_outcome read_directly(const struct readout *r, const struct direct_sum *sum,
+                                       uint64_t at, uint64_t end, uint64_t elements,
+                                       unsigned char *out)
+{
+    const uint64_t chunks_end = end / CHUNK * CHUNK;
+    bool in_range = true, is_finite = true;
+    while (at < end) {
+        const uint64_t declined = direct_read(sum, at, chunks_end, out);
+        if (declined == end)
+            break;
+        /* After two declined chunks in a row, the rest of the block is likely to be similar. */
+        uint64_t next = declined > at ? declined + CHUNK : (at / FOLD_BLOCK + 1) * FOLD_BLOCK;
+        if (next > chunks_end)
+            next = declined < chunks_end ? chunks_end : end;
+        const struct block_span span = {declined, (unsigned)(next - declined), elements};
+        unsigned char *results = out + declined * dtype_size(sum->dtype);
+        in_range &= read_span(r, span, results);
+        is_finite &= fold_find_non_finite(sum->dtype, results, span.n) == FOLD_ALL_FINITE;
+        at = next;
+    }
+    return !in_range ? FOLD_OUT_OF_RANGE : is_finite ? FOLD_FINITE : FOLD_UNCHECKED;
 }
 
 /* -- Encoders: sums of f32 become codes and their scale, or another narrow dtype --------------- */
@@ -377,9 +415,10 @@ static void read_rounded(const struct readout *r, enum dtype dtype, uint64_t blo
 }
 
 /* feedback: NULL is allowed. */
-static bool read_blocks(const struct fold_rule *rule, const struct feedback *feedback,
-                        const struct accumulator *acc, const struct terms *terms, uint64_t n,
-                        uint64_t elements, unsigned char *out, uint64_t block, uint64_t n_blocks)
+static enum fold_outcome read_blocks(const struct fold_rule *rule, const struct feedback *feedback,
+                                     const struct accumulator *acc, const struct terms *terms,
+                                     uint64_t n, uint64_t elements, unsigned char *out,
+                                     uint64_t block, uint64_t n_blocks)
 {
     const uint64_t weight = terms->weight == 0 ? n : terms->weight;
     must((n <= weight || terms->are_partial_sums) && weight <= UINT32_MAX);
@@ -393,6 +432,12 @@ static bool read_blocks(const struct fold_rule *rule, const struct feedback *fee
         .n = n,
         .divisor = rule->reduction == REDUCTION_MEAN && n > 0 ? weight : 1,
     };
+    struct direct_sum direct;
+    if (rule->rounding == ROUNDING_OFF && sums.dtype == rule->dtype && direct_init(&direct, &r)) {
+        const uint64_t end = (block + n_blocks) * FOLD_BLOCK;
+        return read_directly(&r, &direct, block * FOLD_BLOCK, end < elements ? end : elements,
+                             elements, out);
+    }
     bool in_range = true;
     for (uint64_t b = block; b < block + n_blocks; b++) {
         if (rule->rounding != ROUNDING_OFF)
@@ -403,14 +448,26 @@ static bool read_blocks(const struct fold_rule *rule, const struct feedback *fee
         else if (b % encoded_blocks(rule->dtype) == 0)
             read_encoded(&r, rule->dtype, feedback, b, elements, out);
     }
-    return in_range;
+    return in_range ? FOLD_UNCHECKED : FOLD_OUT_OF_RANGE;
 }
 
 bool fold_read(const struct fold_rule *rule, const struct accumulator *acc,
                const struct terms *terms, uint64_t n, uint64_t elements, void *out, uint64_t block,
                uint64_t n_blocks)
 {
-    return read_blocks(rule, NULL, acc, terms, n, elements, out, block, n_blocks);
+    return read_blocks(rule, NULL, acc, terms, n, elements, out, block, n_blocks) !=
+           FOLD_OUT_OF_RANGE;
+}
+
+bool fold_read_finite(const struct fold_rule *rule, const struct accumulator *acc,
+                      const struct terms *terms, uint64_t n, uint64_t elements, void *out,
+                      uint64_t block, uint64_t n_blocks)
+{
+    const enum fold_outcome outcome =
+        read_blocks(rule, NULL, acc, terms, n, elements, out, block, n_blocks);
+    if (outcome == FOLD_UNCHECKED)
+        return fold_result_finite(rule->dtype, out, elements, block, n_blocks);
+    return outcome == FOLD_FINITE;
 }
 
 void fold_read_with_feedback(const struct fold_rule *rule, const struct feedback *feedback,
@@ -418,7 +475,7 @@ void fold_read_with_feedback(const struct fold_rule *rule, const struct feedback
                              uint64_t elements, void *out, uint64_t block, uint64_t n_blocks)
 {
     must(fold_has_residuals(rule->dtype) && rule->accumulation == ACCUMULATION_EXACT);
-    must(read_blocks(rule, feedback, acc, terms, n, elements, out, block, n_blocks));
+    read_blocks(rule, feedback, acc, terms, n, elements, out, block, n_blocks);
 }
 
 /* -- Non-finite values ------------------------------------------------------------------------- */

@@ -164,6 +164,12 @@ MUST_USE bool fold_read(const struct fold_rule *rule, const struct accumulator *
                         const struct terms *terms, uint64_t n, uint64_t elements, void *out,
                         uint64_t block, uint64_t n_blocks);
 
+/* Like fold_read(), but also returns false when a result is a NaN or an infinity. In the usual
+ * cases, that needs no second pass over the results. */
+MUST_USE bool fold_read_finite(const struct fold_rule *rule, const struct accumulator *acc,
+                               const struct terms *terms, uint64_t n, uint64_t elements, void *out,
+                               uint64_t block, uint64_t n_blocks);
+
 /* The quantization error of the sums of a node: an f32 for each element. It is added to the
  * next sums, so that small values are not lost forever. */
 struct feedback {

@@ -6,6 +6,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "fold/direct.h"
 #include "fold/pair_sum.h"
 #include "fold/policy.h"
 #include "fold/rounding.h"
@@ -63,6 +64,9 @@ struct low_counts {
 struct kernels {
     const char *name;
     bool uses_fused; /* the kernels of base/fused.h get the first try */
+
+    /* direct_read(). NULL: the policies compute all sums. */
+    size_t (*direct)(const struct direct_sum *sum, size_t from, size_t end, unsigned char *out);
 
     /* Converts planes to doubles, rounded to odd. A `special` that is not finite wins. */
     void (*round_planes)(int64_t planes[][CHUNK], const double *special, double *out);

@@ -28,8 +28,11 @@ INLINE vd load_term(struct kind kind, const struct group *g, unsigned k, size_t 
 }
 
 #include "fold/pair_sum.inc"
-#include "fold/rounding.inc"
 #include "fold/planes.inc"
+#include "fold/rounding.inc"
+#if LANES > 2
+#include "fold/direct.inc"
+#endif
 
 /* -- Sums of a chunk --------------------------------------------------------------------------- */
 
@@ -464,6 +467,9 @@ PLANE_KERNEL(i4_block, I4_BLOCK)
 const struct kernels KERNELS = {
     .name = KERNELS_NAME,
     .uses_fused = LANES > 2,
+#if LANES > 2
+    .direct = direct,
+#endif
     .round_planes = round_planes,
     .add_to_pair_sum = add_to_pair_sum,
     .round_block = round_block,

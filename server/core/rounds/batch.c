@@ -21,27 +21,32 @@ enum {
 
 /* -- Running -- */
 
-static bool fold_blocks_of(struct fold_item *item, uint64_t block, uint64_t blocks)
+/* A job that rejects infinities must not get one from finite tensors. Even their mean can overflow,
+ * because a scale times a code can. An in-place fold checks only the sums, not the tensors. */
+static bool must_be_finite(const struct batch *batch)
+{
+    const struct part *part = batch->round->part;
+    return part->rules.non_finite == NON_FINITE_REJECT &&
+           (part->kind == PART_PLAIN || batch->purpose == BATCH_IN_PLACE);
+}
+
+/* Returns false if the item has failed. */
+static bool fold_blocks_of(const struct batch *batch, struct fold_item *item, uint64_t block,
+                           uint64_t blocks)
 {
     if (item->out == NULL)
         return accumulator_add(item->sum, &item->terms, block, blocks);
     if (item->feedback.after != NULL) {
         fold_read_with_feedback(&item->rule, &item->feedback, item->sum, &item->terms,
                                 item->contributions, item->elements, item->out, block, blocks);
-        return true;
+        return !must_be_finite(batch) ||
+               fold_result_finite(item->rule.dtype, item->out, item->elements, block, blocks);
     }
+    if (must_be_finite(batch))
+        return fold_read_finite(&item->rule, item->sum, &item->terms, item->contributions,
+                                item->elements, item->out, block, blocks);
     return fold_read(&item->rule, item->sum, &item->terms, item->contributions, item->elements,
                      item->out, block, blocks);
-}
-
-/* The sums of a failed in-place fold are not used. So other tasks stop. */
-static void check_in_place(struct batch *batch, struct fold_item *item, uint64_t block,
-                           uint64_t blocks)
-{
-    if (atomic_load(&item->failed) ||
-        (batch->round->part->rules.non_finite == NON_FINITE_REJECT &&
-         !fold_result_finite(item->rule.dtype, item->out, item->elements, block, blocks)))
-        atomic_store(&batch->failed, true);
 }
 
 /* Hashes the tensors in shared memory while these blocks of them are in the cache. */
@@ -89,33 +94,22 @@ static void measure(const struct batch *batch, struct fold_item *item, uint64_t 
                                      item->elements, block, blocks));
 }
 
-/* A job that rejects infinities must not get one from finite tensors. Even their mean can overflow,
- * because a scale times a code can. An in-place fold has its own check, and is then repeated. */
-static bool must_find_overflow(const struct batch *batch, const struct fold_item *item)
-{
-    const struct part *part = batch->round->part;
-    return part->kind == PART_PLAIN && part->rules.non_finite == NON_FINITE_REJECT &&
-           item->out != NULL && batch->purpose != BATCH_IN_PLACE;
-}
-
 static void fold_item_blocks(struct batch *batch, struct fold_item *item, uint64_t block,
                              uint64_t blocks)
 {
     bool in_place = batch->purpose == BATCH_IN_PLACE;
-    const bool finds_overflow = must_find_overflow(batch, item);
     while (blocks > 0 && !(in_place && atomic_load(&batch->failed))) {
         uint64_t n = blocks < CACHED_BLOCKS ? blocks : CACHED_BLOCKS;
-        if (fold_blocks_of(item, block, n))
-            measure(batch, item, block, n);
-        else
+        const bool is_folded = fold_blocks_of(batch, item, block, n);
+        if (!is_folded) {
             atomic_store(&item->failed, true);
-        if (finds_overflow &&
-            !fold_result_finite(item->rule.dtype, item->out, item->elements, block, n))
-            atomic_store(&item->failed, true);
-        if (in_place) {
-            hash_in_place(batch, item, block, n);
-            check_in_place(batch, item, block, n);
+            if (in_place) /* its sums are not used, so other tasks stop */
+                atomic_store(&batch->failed, true);
         }
+        if (is_folded || item->out != NULL) /* an early fold that has failed is repeated */
+            measure(batch, item, block, n);
+        if (in_place)
+            hash_in_place(batch, item, block, n);
         block += n;
         blocks -= n;
     }
