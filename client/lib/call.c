@@ -131,15 +131,16 @@ void call_keep_alive(gf_client *client, struct link *link, bool keeps_alive)
     pthread_mutex_unlock(&client->lock);
 }
 
-static void note_requests(struct link_activity *activity, const struct list *requests)
+static void note_oldest_request(struct link_activity *activity, const struct list *requests)
 {
     list_each (entry, requests) {
-        const struct request *request = list_entry(entry, struct request, entry);
+        const struct request *request = list_entry(entry, struct request, open);
         if (request == request->link->keep_alive)
             continue;
         if (activity->oldest_request == 0 || request->order < activity->oldest_request)
             activity->oldest_request = request->order;
         activity->has_only_pulls &= request->kind->answer_has_body;
+        return;
     }
 }
 
@@ -159,8 +160,8 @@ struct link_activity call_activity(gf_client *client, const struct link *link)
     activity.is_on_this_host = link->is_on_this_host;
     activity.is_refused = link->is_refused;
     activity.round_trip_ms = link->round_trip_ms;
-    note_requests(&activity, &link->queue);
-    note_requests(&activity, &link->awaiting);
+    note_oldest_request(&activity, &link->open_pulls);
+    note_oldest_request(&activity, &link->open_others);
     if (!activity.has_only_pulls && link->state == LINK_READY)
         ioctl(link->stream.fd, SIOCOUTQ, &unacknowledged);
     if (link->last_error.code != GF_UNAVAILABLE)

@@ -15,23 +15,15 @@ static const struct request_kind keep_alive_kind = {
     .of_connection = true,
 };
 
-/* A push without an answer is judged by the bytes that the kernel has not sent yet. A KeepAlive
- * would change that number, and a server with a hanging disk would seem to make progress. */
-static bool awaits_only_pulls(const struct link *link)
-{
-    list_each (entry, &link->awaiting)
-        if (!list_entry(entry, struct request, entry)->kind->answer_has_body)
-            return false;
-    return true;
-}
-
 uint64_t keep_alive_due_ms(const struct link *link)
 {
     if (!link->keeps_alive || link->state != LINK_READY || link->keep_alive != NULL)
         return NEVER;
     if (!link->has_carried_tensors)
         return NEVER;
-    if (!list_empty(&link->queue) || !awaits_only_pulls(link))
+    /* A push without an answer is judged by the bytes that the kernel has not sent yet. A KeepAlive
+     * would change that number, and a server with a hanging disk would seem to make progress. */
+    if (!list_empty(&link->queue) || !list_empty(&link->open_others))
         return NEVER;
     return link->sent_ms + INTERVAL_MS;
 }

@@ -86,6 +86,7 @@ struct request {
     void *owner; /* the argument for ended(), such as the request's operation */
 
     struct list entry; /* list entry in link.queue, link.awaiting or link.noted */
+    struct list open;  /* list entry in link.open_pulls or link.open_others */
     enum request_state state;
     uint64_t id;           /* the id in the protocol */
     struct key_node by_id; /* entry in link.requests */

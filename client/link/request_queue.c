@@ -14,6 +14,7 @@ static struct request *request_in(struct list *entry)
 void request_begin(struct link *link, struct request *request, uint32_t timeout_ms)
 {
     list_init(&request->entry);
+    list_init(&request->open);
     request->link = link;
     request->id = atomic_fetch_add(&link->last_id, 1) + 1;
     request->begun_ms = clock_now_ms();
@@ -49,6 +50,8 @@ void request_submit(struct request *request)
     request->order = ++link->last_order;
     request->state = REQUEST_QUEUED;
     request_enqueue(link, request);
+    list_append(request->kind->answer_has_body ? &link->open_pulls : &link->open_others,
+                &request->open);
     key_tree_insert(&link->requests, &request->by_id, request->id);
     if (request->deadline_ms != NEVER)
         heap_insert(&link->deadlines, &request->deadline, request->deadline_ms);
@@ -74,6 +77,7 @@ void request_done(struct request *request, const gf_error *outcome)
     if (request->state == REQUEST_SENDING)
         link_drop(request->link);
     report_copy(&request->outcome, outcome);
+    list_remove(&request->open);
     request_note(request, REQUEST_DONE);
 }
 
