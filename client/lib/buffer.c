@@ -27,13 +27,13 @@ struct gf_buffer {
     uint64_t bytes;
     bool shared;              /* the server has made the memory; else it is ordinary memory */
     uint64_t epoch;           /* the connection that asked the server for the memory; 0: none */
+    gf_op *order;             /* AddBuffer, until buffer_take_answer(); NULL: none */
     struct request drop;      /* DropBuffer; made in advance, so that no memory is needed later */
     struct no_inherit region; /* the mapping of the buffer's memory, if it is shared */
 };
 
 /* -- AddBuffer, DropBuffer --------------------------------------------------------------------- */
 
-/* AddBuffer belongs to the caller of gf_buffer_new(), who waits for the answer. */
 struct buffer_add {
     struct request request;
     gf_buffer *buffer;
@@ -109,8 +109,7 @@ static gf_code buffer_make_drop(gf_buffer *buffer, gf_error *error)
 
 /* -- Memory ------------------------------------------------------------------------------------ */
 
-/* Hold the lock. */
-static bool link_shares_memory(const struct link *link)
+bool link_shares_memory(const struct link *link)
 {
     return link->state == LINK_READY && link->shared;
 }
@@ -126,11 +125,10 @@ static bool buffer_can_ask(gf_client *client, gf_buffer *buffer)
     return shares;
 }
 
-/* Asks the server for the memory. If that fails, buffer->data stays NULL. */
+/* Asks the server for the memory, and does not wait. If that fails, buffer->data stays NULL. */
 static void buffer_ask(gf_client *client, gf_buffer *buffer, uint32_t timeout_ms)
 {
     Gradfold__V1__AddBuffer add = GRADFOLD__V1__ADD_BUFFER__INIT;
-    struct gf_op *op = NULL;
     struct buffer_add *made = buffer_can_ask(client, buffer) ? calloc(1, sizeof *made) : NULL;
     if (made == NULL)
         return;
@@ -143,9 +141,20 @@ static void buffer_ask(gf_client *client, gf_buffer *buffer, uint32_t timeout_ms
         request_free(&made->request);
         return;
     }
-    if (op_start(client, &made->request, &op, NULL) == GF_OK)
-        gf_op_wait(op, NULL);
-    gf_op_free(op);
+    if (op_start(client, &made->request, &buffer->order, NULL) != GF_OK)
+        buffer_take_answer(buffer, false);
+}
+
+bool buffer_take_answer(gf_buffer *buffer, bool may_wait)
+{
+    if (buffer->order == NULL)
+        return true;
+    if (!may_wait && !gf_op_test(buffer->order))
+        return false;
+    gf_op_wait(buffer->order, NULL);
+    gf_op_free(buffer->order);
+    buffer->order = NULL;
+    return true;
 }
 
 static gf_code buffer_map(gf_buffer *buffer, gf_error *error)
@@ -155,8 +164,31 @@ static gf_code buffer_map(gf_buffer *buffer, gf_error *error)
     if (data == MAP_FAILED)
         return report(error, GF_CLIENT_NO_MEMORY, "cannot make a buffer of %" PRIu64 " bytes: %s",
                       buffer->bytes, strerror(errno));
+    pthread_mutex_lock(&buffer->client->lock); /* buffer_of() may be reading the address */
     buffer->data = data;
+    pthread_mutex_unlock(&buffer->client->lock);
     return GF_OK;
+}
+
+/* Makes a buffer without memory. NULL: there is no memory even for that. */
+static gf_buffer *buffer_make(gf_client *client, struct link *link, uint64_t bytes)
+{
+    gf_buffer *made = calloc(1, sizeof *made);
+    if (made == NULL)
+        return NULL;
+    made->client = client;
+    made->link = link;
+    made->bytes = bytes;
+    made->id = atomic_fetch_add(&client->last_buffer, 1) + 1;
+    if (buffer_make_drop(made, NULL) != GF_OK) {
+        buffer_destroy(made);
+        return NULL;
+    }
+    pthread_mutex_lock(&client->lock);
+    list_append(&client->buffers, &made->entry);
+    atomic_fetch_add(&client->n_buffers, 1);
+    pthread_mutex_unlock(&client->lock);
+    return made;
 }
 
 /* reader: the link to the server that will read the buffer. NULL: the handle's only one. With
@@ -166,26 +198,17 @@ static gf_code buffer_new(gf_client *client, struct link *reader, uint64_t bytes
 {
     if (bytes == 0 || bytes > INT64_MAX)
         return report(error, GF_INVALID_ARGUMENT, "a buffer cannot have %" PRIu64 " bytes", bytes);
-    gf_buffer *made = calloc(1, sizeof *made);
+    gf_buffer *made = buffer_make(client, reader != NULL ? reader : client->links, bytes);
     if (made == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a buffer");
-    made->client = client;
-    made->link = reader != NULL ? reader : client->links;
-    made->bytes = bytes;
-    made->id = atomic_fetch_add(&client->last_buffer, 1) + 1;
-    gf_code code = buffer_make_drop(made, error);
-    if (code == GF_OK && (reader != NULL || client->n_links == 1))
+    if (reader != NULL || client->n_links == 1)
         buffer_ask(client, made, timeout_ms);
-    if (code == GF_OK && made->data == NULL)
-        code = buffer_map(made, error);
+    buffer_take_answer(made, true);
+    const gf_code code = made->data == NULL ? buffer_map(made, error) : GF_OK;
     if (code != GF_OK) {
-        buffer_destroy(made);
+        gf_buffer_free(made);
         return code;
     }
-    pthread_mutex_lock(&client->lock);
-    list_append(&client->buffers, &made->entry);
-    atomic_fetch_add(&client->n_buffers, 1);
-    pthread_mutex_unlock(&client->lock);
     *buffer = made;
     return report_ok(error);
 }
@@ -218,37 +241,22 @@ gf_buffer *buffer_new_shared(gf_client *client, struct link *link, uint64_t byte
     return NULL;
 }
 
-gf_buffer *buffer_take_spare(gf_client *client, uint64_t bytes, uint32_t timeout_ms)
+gf_buffer *buffer_order(gf_client *client, uint64_t bytes, uint32_t timeout_ms)
 {
-    pthread_mutex_lock(&client->lock);
-    const bool has_local_server = client->n_links == 1 && link_shares_memory(client->links);
-    const bool can_be_shared =
-        has_local_server && !client->overlaps_calls && !client->links->cannot_map;
-    const uint64_t epoch = client->links->epoch;
-    pthread_mutex_unlock(&client->lock);
-    if (!can_be_shared)
-        return NULL;
-    gf_buffer *buffer = atomic_exchange(&client->spare, NULL);
-    if (buffer == NULL || buffer->bytes < bytes || buffer->epoch != epoch) {
-        gf_buffer_free(buffer);
-        if (buffer_new(client, NULL, bytes, timeout_ms, &buffer, NULL) != GF_OK)
-            return NULL;
-    }
-    if (buffer->shared)
-        return buffer;
-    /* The buffer has no pages; keeping it saves the next call a request. */
-    buffer_keep_spare(client, buffer);
-    return NULL;
+    gf_buffer *buffer = buffer_make(client, client->links, bytes);
+    if (buffer != NULL)
+        buffer_ask(client, buffer, timeout_ms);
+    return buffer;
 }
 
-void buffer_keep_spare(gf_client *client, gf_buffer *buffer)
+bool buffer_is_of_connection(const struct link *link, const gf_buffer *buffer)
 {
-    gf_buffer_free(atomic_exchange(&client->spare, buffer));
+    return buffer->link == link && buffer->epoch == link->epoch;
 }
 
 bool buffer_known(const struct link *link, const gf_buffer *buffer)
 {
-    return buffer->shared && buffer->link == link && buffer->epoch == link->epoch;
+    return buffer->shared && buffer_is_of_connection(link, buffer);
 }
 
 bool buffer_is_readable(gf_buffer *buffer, const struct link *link)
@@ -276,6 +284,7 @@ void gf_buffer_free(gf_buffer *buffer)
 {
     if (buffer == NULL)
         return;
+    gf_op_free(buffer->order);
     gf_client *client = buffer->client;
     uint8_t *data = buffer->data;
     uint64_t bytes = buffer->bytes;
@@ -289,7 +298,8 @@ void gf_buffer_free(gf_buffer *buffer)
     }
     if (last)
         buffer_destroy(buffer);
-    munmap(data, bytes);
+    if (data != NULL)
+        munmap(data, bytes);
 }
 
 void *gf_buffer_data(const gf_buffer *buffer)
@@ -309,6 +319,8 @@ static bool buffer_holds(const gf_buffer *buffer, const void *data, uint64_t byt
 {
     uintptr_t begin = (uintptr_t)buffer->data;
     uintptr_t at = (uintptr_t)data;
+    if (buffer->data == NULL)
+        return false;
     if (at < begin || at - begin > buffer->bytes || bytes > buffer->bytes - (at - begin))
         return false;
     *offset = at - begin;

@@ -18,11 +18,19 @@
 gf_buffer *buffer_of(gf_client *client, gf_buffer *hint, const void *data, uint64_t bytes,
                      uint64_t *offset);
 
-/* Returns the handle's own buffer, with at least so many bytes that the server can read. NULL: the
- * server shares no memory. The caller frees the buffer, or gives it back with buffer_keep_spare().
- * Do not hold the lock. */
-gf_buffer *buffer_take_spare(gf_client *client, uint64_t bytes, uint32_t timeout_ms);
-void buffer_keep_spare(gf_client *client, gf_buffer *buffer);
+/* Asks the handle's only server for a buffer, and does not wait. The buffer has memory only after
+ * buffer_take_answer(), and only if buffer_is_readable(). NULL: there is no memory. Do not hold the
+ * lock. */
+gf_buffer *buffer_order(gf_client *client, uint64_t bytes, uint32_t timeout_ms);
+
+/* Returns false while the request of buffer_order() is in flight. Do not hold the lock. */
+bool buffer_take_answer(gf_buffer *buffer, bool may_wait);
+
+/* Was the buffer ordered on the link's present connection? Hold the lock. */
+bool buffer_is_of_connection(const struct link *link, const gf_buffer *buffer);
+
+/* Hold the lock. */
+bool link_shares_memory(const struct link *link);
 
 /* Does the connection share memory, and was no buffer refused in the last minute? Do not hold the lock. */
 bool buffer_may_ask(gf_client *client, const struct link *link);

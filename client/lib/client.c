@@ -354,7 +354,6 @@ static void client_close(gf_client *client, bool says_goodbye)
     if (client == NULL)
         return;
     background_stop(client);
-    gf_buffer_free(client->spare);
     pthread_mutex_lock(&client->lock);
     link_each (link, client) /* the server never reuses the memory of a view that is not ended */
         if (link->segments.n_ends > 0)
@@ -367,6 +366,7 @@ static void client_close(gf_client *client, bool says_goodbye)
     buffers_closed(client);
     views_closed(client);
     pthread_mutex_unlock(&client->lock);
+    spares_free(client);
     client_free(client);
 }
 

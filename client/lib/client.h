@@ -12,6 +12,7 @@
 #include "gradfold/gradfold.h"
 #include "lib/event_loop.h"
 #include "lib/known_jobs.h"
+#include "lib/spare.h"
 #include "link/link.h"
 
 enum {
@@ -30,15 +31,14 @@ struct gf_client {
     uint32_t connect_timeout_ms; /* a copy of gf_options.connect_timeout_ms */
     size_t pushes_in_flight;     /* number of unfinished pushes, for which gf_flush() waits */
     /* An operation has begun during a push. It would have to wait behind a push that the server
-     * folds in place, so the handle no longer uses its spare buffer. */
+     * folds in place, so such pushes no longer use a spare. */
     bool overlaps_calls;
     bool is_shut_down; /* gf_shutdown() was called: no operation is submitted any more */
 
     struct list buffers; /* all gf_buffer that are not freed */
     atomic_uint n_buffers;
     _Atomic uint64_t last_buffer; /* the number of the newest buffer */
-    /* Buffer kept for the next gf_push_pull() of ordinary memory; NULL: none. */
-    gf_buffer *_Atomic spare;
+    struct spare spares[SPARES_MAX];
     struct list views;     /* all gf_view that read memory of the server */
     struct mapping *zeros; /* zeroed memory that views show for sums without contributions */
     struct known_jobs known_jobs;

@@ -39,6 +39,8 @@ static bool op_is_complete(const struct gf_op *op)
 static void op_part_ended(struct request *request)
 {
     struct gf_op *op = request->owner;
+    if (request == op->push && op->spare != NULL)
+        spare_give_back(op->spare, request->outcome.code != GF_OK);
     if (request == op->push && op->watcher != NULL)
         op->watcher->push_ended(op);
     if (request == op->push && request->outcome.code != GF_OK && op->pull != NULL)
@@ -92,6 +94,11 @@ gf_code op_submit_or_free(gf_op *made, gf_code code, bool background, gf_op **op
 {
     if (code == GF_OK)
         code = op_submit(made, background, error);
+    if (code != GF_OK && made->spare != NULL) {
+        pthread_mutex_lock(&made->client->lock);
+        spare_give_back(made->spare, false);
+        pthread_mutex_unlock(&made->client->lock);
+    }
     if (code != GF_OK) {
         gf_op_free(made);
         return code;

@@ -28,6 +28,7 @@ struct gf_op {
     uint64_t ended_ms;    /* when the last request ended, by clock_now_ms() */
     struct request *push;
     struct request *pull;
+    struct spare *spare;              /* has the tensors of the push; NULL: none */
     struct request *other;            /* the request of a call without tensors */
     const struct op_watcher *watcher; /* NULL: none */
     void *watched;                    /* belongs to the watcher */

@@ -439,7 +439,9 @@ gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct pul
     pull->n = args->n_gradients;
     pull->no_wait = args->no_wait;
     pull->view = args->view ? view_new() : NULL;
-    pull->copies_view = options.is_paired && !args->view && is_worth_a_view(args, options.is_chunk);
+    const bool is_of_program = options.link == NULL && !options.is_chunk;
+    pull->copies_view = (options.is_paired || is_of_program) && !args->view &&
+                        is_worth_a_view(args, options.is_chunk);
     if (options.blob != NULL)
         pull->blob = *options.blob;
     request_begin(options.link != NULL ? options.link : client_link(client, args->job, args->part),

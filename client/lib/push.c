@@ -46,7 +46,7 @@ struct push_request {
     uint64_t body_bytes;
     gf_buffer **buffers; /* where the tensors lie; borrowed */
     size_t n_buffers;    /* 0: not all tensors lie in buffers */
-    void *joined;        /* a copy of many short tensors, to which `body` then points */
+    void *joined;        /* a copy of the tensors, to which `body` then points */
     gf_push_result result;
     /* The lists and texts above lie behind this structure. */
 };
@@ -392,7 +392,8 @@ gf_code push_request_new(gf_client *client, const gf_push_args *args, struct pus
     }
     push->message.has_body_checksum = args->checksum;
     push->message.body_checksum = args->checksum ? push_checksum(push) : 0;
-    push_find_buffers(push, args);
+    if (!args->copy)
+        push_find_buffers(push, args);
     *request = &push->request;
     return GF_OK;
 }
@@ -400,9 +401,20 @@ gf_code push_request_new(gf_client *client, const gf_push_args *args, struct pus
 uint64_t push_bytes_to_share(const struct request *request)
 {
     const struct push_request *push = (const struct push_request *)request;
-    const Gradfold__V1__Push *message = &push->message;
-    const bool folds_in_place = message->final && message->has_round && !message->has_body_checksum;
-    return folds_in_place && push->n_buffers == 0 ? push->body_bytes : 0;
+    return push->n_buffers == 0 ? push->body_bytes : 0;
+}
+
+gf_code push_keep_copy(struct request *request, gf_error *error)
+{
+    struct push_request *push = push_of(request);
+    if (push->body_bytes == 0)
+        return GF_OK;
+    push->joined = malloc(push->body_bytes);
+    if (push->joined == NULL)
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a copy of %" PRIu64 " bytes",
+                      push->body_bytes);
+    push_move_body(push, push->joined);
+    return GF_OK;
 }
 
 void push_copy_to(struct request *request, gf_buffer *buffer)

@@ -17,12 +17,14 @@ struct push_options {
 gf_code push_request_new(gf_client *client, const gf_push_args *args, struct push_options options,
                          struct request **request, gf_error *error);
 
-/* The bytes that push_copy_to() would copy. 0: the server could not fold the push in place, or the
- * tensors lie in buffers already. */
+/* The bytes that push_copy_to() would copy. 0: the tensors lie in buffers already. */
 uint64_t push_bytes_to_share(const struct request *request);
 
 /* Copies the tensors to the buffer, and sends them from there. Call it before the submission. */
 void push_copy_to(struct request *request, gf_buffer *buffer);
+
+/* Like push_copy_to(), for ordinary memory of the request. */
+gf_code push_keep_copy(struct request *request, gf_error *error);
 
 /* The arguments of the push, without its tensors. */
 const Gradfold__V1__Push *push_message(const struct request *request);

@@ -1,7 +1,6 @@
 /* Push, pull, or both: the blocking and the asynchronous functions. */
 #include <string.h>
 
-#include "lib/buffer.h"
 #include "lib/op.h"
 #include "lib/own_pushes.h"
 #include "lib/pull.h"
@@ -14,12 +13,11 @@ enum {
 
 /* How an operation is started. */
 struct transfer_mode {
-    bool viewable;     /* the caller can take a view */
-    bool background;   /* the caller does not wait at once */
-    bool by_name;      /* the handle neither uses nor learns the id of the job */
-    bool is_chunk;     /* the tensors are a chunk of a collective */
-    bool is_paired;    /* see transfer_is_paired() */
-    gf_buffer **spare; /* is set if the push was copied to the handle's buffer; NULL: never copy */
+    bool viewable;   /* the caller can take a view */
+    bool background; /* the caller does not wait at once */
+    bool by_name;    /* the handle neither uses nor learns the id of the job */
+    bool is_chunk;   /* the tensors are a chunk of a collective */
+    bool is_paired;  /* see transfer_is_paired() */
 };
 
 /* Sets *id to the one that the handle knows, unless the caller has given one. */
@@ -35,17 +33,34 @@ static gf_code transfer_identify(gf_client *client, const char *job, const gf_pa
     return code;
 }
 
-/* Copies a push of ordinary memory to a buffer, where the server can fold it in place: one copy in
- * place of two, and only the sums are stored. Such a push waits for those of the other workers, so
- * this is only for a caller that waits for the sums anyway. Returns the buffer, or NULL. */
-static gf_buffer *transfer_share(struct gf_op *op, uint32_t timeout_ms)
+/* The server lets a final push in shared memory wait for those of the other workers, to fold them
+ * in place. Only a caller that waits for the sums anyway, and for nothing else, has time for that. */
+static bool transfer_may_share(const struct gf_op *op, struct transfer_mode mode)
+{
+    const Gradfold__V1__Push *push = push_message(op->push);
+    if (mode.is_chunk)
+        return false;
+    if (!push->final || !push->has_round || push->has_body_checksum)
+        return true;
+    pthread_mutex_lock(&op->client->lock);
+    const bool is_alone = !op->client->overlaps_calls && op->client->pushes_in_flight == 0;
+    pthread_mutex_unlock(&op->client->lock);
+    return mode.is_paired && is_alone;
+}
+
+/* Copies the tensors to a spare if that is faster than the socket, or else if the caller asks. */
+static gf_code transfer_copy(struct gf_op *op, const gf_push_args *args, struct transfer_mode mode,
+                             gf_error *error)
 {
     const uint64_t bytes = push_bytes_to_share(op->push);
-    gf_buffer *buffer =
-        bytes >= SHARED_BYTES_MIN ? buffer_take_spare(op->client, bytes, timeout_ms) : NULL;
-    if (buffer != NULL)
-        push_copy_to(op->push, buffer);
-    return buffer;
+    if (bytes >= SHARED_BYTES_MIN && transfer_may_share(op, mode))
+        op->spare = spare_take(op->client, bytes, client_timeout_ms(op->client, args->timeout_ms),
+                               !mode.background);
+    if (op->spare != NULL)
+        push_copy_to(op->push, op->spare->buffer);
+    else if (args->copy)
+        return push_keep_copy(op->push, error);
+    return GF_OK;
 }
 
 static bool texts_are_equal(const char *a, const char *b)
@@ -75,8 +90,8 @@ static gf_code transfer_add_push(struct gf_op *op, gf_push_args *args, struct tr
                                          .is_paired = mode.is_paired,
                                          .is_of_program = !mode.by_name};
     code = push_request_new(op->client, args, options, &op->push, error);
-    if (code == GF_OK && mode.is_paired && mode.spare != NULL)
-        *mode.spare = transfer_share(op, client_timeout_ms(op->client, args->timeout_ms));
+    if (code == GF_OK)
+        code = transfer_copy(op, args, mode, error);
     return code;
 }
 
@@ -134,8 +149,7 @@ static gf_code transfer_run(gf_client *client, const gf_push_args *push, const g
                             gf_push_result *pushed, gf_pull_result *pulled, gf_error *error)
 {
     struct gf_op *op = NULL;
-    gf_buffer *spare = NULL;
-    const struct transfer_mode mode = {.viewable = pulled != NULL, .spare = &spare};
+    const struct transfer_mode mode = {.viewable = pulled != NULL};
     gf_code code = transfer_submit(client, push, pull, mode, &op, error);
     if (code == GF_OK)
         code = gf_op_wait(op, error);
@@ -144,10 +158,6 @@ static gf_code transfer_run(gf_client *client, const gf_push_args *push, const g
     if (code == GF_OK && pulled != NULL)
         pull_take_result(op->pull, pulled);
     gf_op_free(op);
-    if (spare != NULL && code == GF_OK)
-        buffer_keep_spare(client, spare);
-    else /* The server may still read a push without an answer, so nothing may overwrite it. */
-        gf_buffer_free(spare);
     return code;
 }
 

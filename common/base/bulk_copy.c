@@ -6,8 +6,10 @@
 #include <emmintrin.h>
 
 enum {
-    CACHED_BYTES_MAX = 32 << 20, /* about the last cache of a server's CPU */
-    PIECE_BYTES_MIN = 16 << 10,  /* the fence would cost a smaller piece more than it gains */
+    /* A round touches about ten times the bytes of one message, and the last cache of a server's
+     * CPU has 32 MiB or more. */
+    CACHED_BYTES_MAX = 8 << 20,
+    PIECE_BYTES_MIN = 8 << 10, /* the fence would cost a smaller piece more than it gains */
     LINE_BYTES = 64
 };
 

@@ -1,8 +1,10 @@
 """Memory shared with the server: buffers and views, over TCP and over the Unix socket."""
 
+import ctypes
 import gc
 import subprocess
 import sys
+import weakref
 
 import numpy as np
 import pytest
@@ -132,6 +134,63 @@ def test_a_push_whose_pull_has_timed_out_keeps_its_bytes_when_the_next_one_is_ma
     sharing.push_pull(other, 1, 0, 0, twos)
     sharing.push(slow, 0, 0, 0, ones, final=True)
     assert (sharing.push_pull(slow, 0, 1, 0, ones)[1]["a"] == 2).all()
+
+
+def shared_mappings(kind):
+    with open("/proc/self/maps", encoding="ascii") as maps:
+        return {line.split()[4] for line in maps if f"memfd:gradfold-{kind}" in line}
+
+
+def written_buffers(before):
+    """Returns the first float32 of each buffer that this process has mapped since `before`."""
+    with open("/proc/self/maps", encoding="ascii") as maps:
+        lines = [line.split() for line in maps if "memfd:gradfold-buffer" in line]
+    addresses = [int(words[0].split("-")[0], 16) for words in lines if words[4] not in before]
+    return [ctypes.c_float.from_address(address).value for address in addresses]
+
+
+CALLS = {
+    "not final": lambda client, *push: (client.push(*push), client.push(*push[:3], 1, final=True)),
+    "checksum": lambda client, *push: client.push(*push, final=True, checksum=True),
+    "weight": lambda client, *push: client.push_pull(*push, weight=3),
+    "asynchronous": lambda client, *push: client.push_pull_async(*push).wait(),
+}
+
+
+@pytest.mark.parametrize("quorum", [0, 1])
+@pytest.mark.parametrize("call", CALLS)
+def test_each_way_of_calling_uses_shared_memory_again_and_again(client, name, call, quorum):
+    buffers, segments = shared_mappings("buffer"), shared_mappings("results")
+    job = client.create_job(name, {"a": np.zeros(BIG, "f4")}, 1, quorum=quorum, reduction="mean")
+    for round in range(4):
+        CALLS[call](client, job, round, 0, 0, {"a": np.full(BIG, round, "f4")})
+        assert (client.pull(job, round)["a"] == round).all()
+    assert written_buffers(buffers) == [3]
+    assert shared_mappings("results") - segments
+
+
+def test_pushes_in_flight_together_keep_their_own_bytes(running, client, name):
+    gradient, buffers = np.zeros(BIG, "f4"), shared_mappings("buffer")
+    job = client.create_job(name, {"a": gradient}, 1)
+    for round in range(7):
+        with running.paused():
+            for sequence in range(6):
+                gradient[:] = round + 2**sequence
+                client.push_async(job, round, 0, sequence, {"a": gradient})
+            gradient[:] = 1000
+        client.push(job, round, 0, 6, final=True)
+        assert (client.pull(job, round)["a"] == 6 * round + 63).all()
+    assert sorted(written_buffers(buffers)) == [6 + 1, 6 + 2, 6 + 4, 6 + 8]
+
+
+def test_an_asynchronous_push_keeps_no_array_of_the_program(running, client, name):
+    gradient = np.ones(BIG, "f4")
+    job, reference = client.create_job(name, {"a": gradient}, 1), weakref.ref(gradient)
+    with running.paused():
+        client.push_async(job, 0, 0, 0, {"a": gradient}, final=True)
+        del gradient
+        assert reference() is None
+    assert (client.pull(job, 0)["a"] == 1).all()
 
 
 def test_a_worker_without_a_free_descriptor_uses_its_socket(running, name):

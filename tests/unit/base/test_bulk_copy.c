@@ -16,7 +16,7 @@ enum {
 static void a_copy_equals_memcpy_at_any_alignment(void **state)
 {
     (void)state;
-    static const size_t sizes[] = {0, 1, 16383, 16384, 16385, 16447, 16448, 32768, BYTES_MAX};
+    static const size_t sizes[] = {0, 1, 8191, 8192, 8193, 8255, 8256, 32768, BYTES_MAX};
     static uint8_t from[BYTES_MAX + MARGIN], to[BYTES_MAX + MARGIN], expected[BYTES_MAX + MARGIN];
     for (size_t i = 0; i < sizeof from; i++)
         from[i] = (uint8_t)(1 + i % 251);

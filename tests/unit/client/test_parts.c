@@ -227,6 +227,7 @@ static void requests_begin(struct link *link, struct request *requests, size_t n
 {
     list_init(&link->queue);
     list_init(&link->awaiting);
+    list_init(&link->open_others);
     list_init(&link->noted);
     for (size_t i = 0; i < n; i++) {
         requests[i].kind = &plain;
@@ -325,6 +326,7 @@ static void every_note_keeps_the_driver_awake(void **state)
     struct request greeting = {.state = REQUEST_DONE};
     list_init(&link.queue);
     list_init(&link.awaiting);
+    list_init(&link.open_others);
     list_init(&link.noted);
     link.state = LINK_PAUSING;
     assert_false(link_noted(&link));

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gradfold._client import bulk, leaves
+from gradfold._client import leaves
 from gradfold._client.dtypes import DTYPES, NAME_OF_NUMPY, NUMPY, QUANTIZED
 from gradfold._client.ffi import NO_TIMEOUT, Struct
 from gradfold._client.guard import Owned
@@ -176,15 +176,16 @@ class Lent:
         }
 
 
-def copies_unless_lent(originals: Sequence[NDArray[Any]]) -> list[NDArray[Any]]:
-    """Returns a C-contiguous copy of each array, or the array if it shows memory of the library."""
-    owners: Sequence[object] = originals
+def are_lent(leaves: Sequence[Any]) -> bool:
+    """Returns True if all leaves are arrays in memory of the library."""
+    return _are_lent(leaves[:1]) and _are_lent(leaves)  # the first leaf usually decides
+
+
+def _are_lent(leaves: Sequence[Any]) -> bool:
+    owners = list(map(getattr, leaves, itertools.repeat("memory"), leaves))  # of a `Quantized`
     while any(map(isinstance, owners, itertools.repeat(np.ndarray))):
         owners = list(map(getattr, owners, itertools.repeat("base"), owners))
-    is_copied = list(map(operator.not_, map(isinstance, owners, itertools.repeat(Lent))))
-    copies = list(originals)
-    bulk.replace(copies, is_copied, map(np.ndarray.copy, itertools.compress(originals, is_copied)))
-    return copies
+    return all(map(isinstance, owners, itertools.repeat(Lent)))
 
 
 def lent_array(

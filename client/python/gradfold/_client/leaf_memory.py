@@ -14,12 +14,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gradfold._client import arrays, bulk
-from gradfold._client.ffi import ffi
 
-_POINTER = ffi.typeof("char *")
 _shape_of = operator.attrgetter("shape")
 _dtype_of = operator.attrgetter("dtype")
-_bytes_of = operator.attrgetter("nbytes")
 _is_on_cpu = operator.attrgetter("is_cpu")
 
 
@@ -27,7 +24,6 @@ class Use(enum.Enum):
     """What a call does with the memory of its leaves."""
 
     READ = enum.auto()
-    COPY = enum.auto()  # reads a copy, except of memory from `Client.buffer()`
     WRITE = enum.auto()
 
 
@@ -45,8 +41,6 @@ def of_arrays(contiguous: Sequence[arrays.Array]) -> Memory:
 
 
 def _of_numpy(leaves: Sequence[Any], use: Use) -> Memory | None:
-    if use is Use.COPY:
-        leaves = arrays.copies_unless_lent(leaves)
     try:
         return Memory(bulk.addresses_of(leaves, use is Use.WRITE), leaves)
     except ValueError:
@@ -81,12 +75,7 @@ def _of_torch(leaves: Sequence[Any], use: Use) -> Memory | None:
     storages = list(map(tensor.untyped_storage, leaves))
     if use is Use.WRITE:
         _forbid_resizing(storages)
-    if use is not Use.COPY:
-        return Memory(bulk.packed(addresses), storages)
-    pointers = map(ffi.cast, itertools.repeat(_POINTER), addresses)
-    buffers = map(ffi.buffer, pointers, map(_bytes_of, leaves))
-    copies = list(map(np.ndarray.copy, map(np.frombuffer, buffers, itertools.repeat(np.uint8))))
-    return Memory(bulk.addresses_of(copies), copies)
+    return Memory(bulk.packed(addresses), storages)
 
 
 _Finder = Callable[[Sequence[Any], Use], Memory | None]

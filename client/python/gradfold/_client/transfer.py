@@ -237,29 +237,25 @@ class Layout:
     def _title(self, index: int) -> str:
         return f"node {self.nodes[index].name or self.ids[index]!r}"
 
-    def tensors(self, leaves: list[Any], copies: bool) -> tuple[CData, object, Libraries]:
-        """Returns the gf_tensor of each leaf, the memory that they borrow, and their libraries.
-
-        Args:
-            copies: True borrows no memory of the program, except that of `Client.buffer()`.
-        """
+    def tensors(self, leaves: list[Any]) -> tuple[CData, _Tensors, Memory]:
+        """Returns the gf_tensor of each leaf, and the shapes and the memory that they borrow."""
         known, tensors = self._latest_push
 
         def find_others(places: list[int]) -> Memory | None:
-            others = [_contribution(leaves[i], self.nodes[i], copies) for i in places]
+            others = [_contribution(leaves[i], self.nodes[i]) for i in places]
             if _kinds_of(others) != [tensors.kinds[i] for i in places]:
                 return None
             return leaf_memory.of_arrays([array for array, _ in others])
 
-        memory = known.find(leaves, Use.COPY if copies else Use.READ, find_others)
+        memory = known.find(leaves, Use.READ, find_others)
         if memory is None:
-            contributions = list(map(_contribution, leaves, self.nodes, itertools.repeat(copies)))
+            contributions = list(map(_contribution, leaves, self.nodes))
             if _kinds_of(contributions) != tensors.kinds:
                 tensors = self._checked_tensors(contributions)
             numbers = {i for i, node in enumerate(self.nodes) if node._library == "number"}
             self._latest_push = KnownLeaves(leaves, converted=numbers), tensors
             memory = leaf_memory.of_arrays([array for array, _ in contributions])
-        return tensors.table.with_addresses(memory.addresses), (memory, tensors), tensors.libraries
+        return tensors.table.with_addresses(memory.addresses), tensors, memory
 
     def _checked_tensors(self, contributions: list[tuple[Array, LeafType]]) -> _Tensors:
         entries = ffi.new("gf_tensor[]", len(contributions))
@@ -339,11 +335,9 @@ class Layout:
         return leaf_memory.of_arrays(targets)
 
 
-def _contribution(leaf: Any, node: Node, copies: bool) -> tuple[Array, LeafType]:
-    """Returns a leaf as a C-contiguous array. With `copies`, the program cannot change that."""
+def _contribution(leaf: Any, node: Node) -> tuple[Array, LeafType]:
+    """Returns a leaf as a C-contiguous array."""
     if isinstance(leaf, Quantized):
-        if copies:
-            leaf = Quantized(leaf.shape, arrays.copies_unless_lent([leaf.memory])[0], leaf.dtype)
         return leaf, LeafType("numpy")
     refuse_masked(leaf, f"cannot push to node {node.name!r}")
     array, leaf_type = any_to_numpy(arrays.with_dtype_of_node(leaf, node.dtype))
@@ -352,9 +346,6 @@ def _contribution(leaf: Any, node: Node, copies: bool) -> tuple[Array, LeafType]
     is_float_number = node._library == "number" and node.dtype == "f64"
     if is_float_number and array.dtype.kind == "i" and not isinstance(leaf, np.ndarray):
         return array.astype(np.float64), leaf_type  # a count, such as `(labels == guesses).sum()`
-    is_copy = leaf_type.library == "torch" and not leaf.is_cpu
-    if copies and not is_copy:
-        [array] = arrays.copies_unless_lent([array])
     return np.asarray(array, order="C"), leaf_type
 
 
@@ -432,7 +423,9 @@ class Push:
         if not 1 <= weight <= WEIGHT_MAX:
             raise ValueError(f"weight is {weight}, but must be 1 to {WEIGHT_MAX}")
         self.place, self.job_id, self.layout = place, job_id, layout
-        entries, borrowed, self.libraries = layout.tensors(leaves, copies)
+        entries, tensors, memory = layout.tensors(leaves)
+        self.libraries = tensors.libraries
+        self._memories = [memory]
         job, part = _job_and_part(place)
         pointer = ffi.new("gf_push_args *")
         pointer.size = _PUSH_ARGS_BYTES
@@ -444,12 +437,20 @@ class Push:
         pointer.tensors, pointer.n_tensors = entries, len(leaves)
         pointer.timeout_ms = milliseconds(timeout)
         pointer.weight = weight
+        if copies:
+            pointer.copy = not arrays.are_lent(leaves)
         names = numbers = None
         if scalars:
             names = [ffi.new("char[]", name.encode()) for name in scalars]
             numbers = ffi.new("gf_scalar[]", list(zip(names, map(float, scalars.values()))))
             pointer.scalars, pointer.n_scalars = numbers, len(scalars)
-        self.arguments = Struct.around(pointer, (place, job, entries, borrowed, names, numbers))
+        borrowed = place, job, entries, tensors, self._memories, names, numbers
+        self.arguments = Struct.around(pointer, borrowed)
+
+    def release_copied(self) -> None:
+        """Call it after the submission, so that only the library's copy stays in memory."""
+        if self.arguments.pointer.copy:
+            self._memories.clear()
 
     def title(self) -> str:
         """Returns the key of the push, for messages."""
