@@ -3,6 +3,7 @@
 #include <stdlib.h>
 
 #include "core/rounds/memory.h"
+#include "core/rounds/node_runs.h"
 #include "core/rounds/part.h"
 #include "core/rounds/pushes.h"
 #include "core/rounds/results.h"
@@ -58,7 +59,7 @@ static void hash_in_place(const struct batch *batch, const struct fold_item *ite
     for (size_t i = 0; i < item->terms.count; i++) {
         if (sources[i].push == NULL)
             continue;
-        const uint64_t bytes = sources[i].push->sources->tensors[sources[i].index].iov_len;
+        const uint64_t bytes = dtype_array_bytes(item->terms.tensors[i].dtype, item->elements);
         const uint64_t block_bytes = (bytes + all_blocks - 1) / all_blocks;
         sources_hash(sources[i].push, sources[i].index, least(block * block_bytes, bytes),
                      least((block + blocks) * block_bytes, bytes));
@@ -80,11 +81,14 @@ static void measure(const struct batch *batch, struct fold_item *item, uint64_t 
     struct traces *traces = batch->round->traces;
     const struct terms *terms = &item->terms;
     const uint32_t *places = batch->places + (terms->tensors - batch->tensors);
-    if (!batch->measures || batch->round->part->tape.nodes[item->node_id].auxiliary)
+    const struct node *nodes = &batch->round->part->tape.nodes[item->node_id];
+    if (!batch->measures || nodes[0].auxiliary)
         return;
-    if (item->out != NULL)
-        add_squares(&item->squares,
-                    fold_squares(item->rule.dtype, item->out, item->elements, block, blocks));
+    for (uint32_t k = 0; k < item->n_nodes && item->out != NULL; k++) {
+        const unsigned char *sum = (unsigned char *)item->out + (nodes[k].offset - nodes[0].offset);
+        add_squares(&item->nodes[k].squares,
+                    fold_squares(item->rule.dtype, sum, nodes[k].elements, block, blocks));
+    }
     if (terms->count > batch->measured_max)
         return;
     for (size_t i = 0; i < terms->count; i++)
@@ -94,6 +98,34 @@ static void measure(const struct batch *batch, struct fold_item *item, uint64_t 
                                      item->elements, block, blocks));
 }
 
+/* Folds each node of a failed run again, so that only the pulls of the guilty ones fail. This uses
+ * up the item's list of tensors. */
+static void find_failed_nodes(struct batch *batch, const struct fold_item *run)
+{
+    const struct node *nodes = &batch->round->part->tape.nodes[run->node_id];
+    struct tensor *tensors = batch->tensors + (run->terms.tensors - batch->tensors);
+    struct fold_item single = *run;
+    for (uint32_t k = 0; k < run->n_nodes; k++) {
+        single.elements = nodes[k].elements;
+        const bool is_folded = fold_blocks_of(batch, &single, 0, 1);
+        atomic_store(&run->nodes[k].failed, !is_folded);
+        single.out = (unsigned char *)single.out + nodes[k].bytes;
+        for (size_t i = 0; i < run->terms.count; i++)
+            tensors[i].data = (const unsigned char *)tensors[i].data +
+                              dtype_array_bytes(tensors[i].dtype, nodes[k].elements);
+    }
+}
+
+static void note_failure(struct batch *batch, const struct fold_item *item)
+{
+    if (batch->purpose == BATCH_IN_PLACE) /* its sums are not used, so other tasks stop */
+        atomic_store(&batch->failed, true);
+    else if (item->n_nodes > 1)
+        find_failed_nodes(batch, item);
+    else
+        atomic_store(&item->nodes[0].failed, true);
+}
+
 static void fold_item_blocks(struct batch *batch, struct fold_item *item, uint64_t block,
                              uint64_t blocks)
 {
@@ -101,15 +133,12 @@ static void fold_item_blocks(struct batch *batch, struct fold_item *item, uint64
     while (blocks > 0 && !(in_place && atomic_load(&batch->failed))) {
         uint64_t n = blocks < CACHED_BLOCKS ? blocks : CACHED_BLOCKS;
         const bool is_folded = fold_blocks_of(batch, item, block, n);
-        if (!is_folded) {
-            atomic_store(&item->failed, true);
-            if (in_place) /* its sums are not used, so other tasks stop */
-                atomic_store(&batch->failed, true);
-        }
         if (is_folded || item->out != NULL) /* an early fold that has failed is repeated */
             measure(batch, item, block, n);
         if (in_place)
             hash_in_place(batch, item, block, n);
+        if (!is_folded)
+            note_failure(batch, item);
         block += n;
         blocks -= n;
     }
@@ -160,15 +189,44 @@ static size_t n_candidates(const struct round *round, enum batch_purpose purpose
     return purpose == BATCH_COMPLETE ? round->n_complete : round->part->tape.size;
 }
 
-static void count_items(const struct round *round, enum batch_purpose purpose, bool all,
-                        size_t *items, size_t *tensors)
+/* Returns a fold_node for each candidate. NULL: no memory. */
+static struct fold_node *fold_nodes_new(const struct round *round, enum batch_purpose purpose)
 {
+    struct fold_node *nodes = calloc(n_candidates(round, purpose) + 1, sizeof *nodes);
+    if (nodes == NULL || purpose != BATCH_IN_PLACE)
+        return nodes;
+    list_each (wait, &round->in_place->pushes) {
+        const struct push *push = list_entry(wait, struct intake, wait)->push;
+        for (uint32_t i = 0; i < push->n_terms; i++)
+            nodes[push->terms[i].node].neighbors += run_continues_in_push(push, i);
+    }
+    return nodes;
+}
+
+/* Divides the nodes that take part into items, and counts the items and their tensors. */
+static void plan_items(const struct round *round, enum batch_purpose purpose, bool all,
+                       struct fold_node *nodes, size_t *items, size_t *tensors)
+{
+    struct fold_node *first = NULL; /* of the item that ends with the candidate before */
+    uint64_t elements = 0;          /* of that item, with the present candidate */
     *items = 0;
     *tensors = 0;
     for (size_t i = 0; i < n_candidates(round, purpose); i++) {
-        uint32_t id = candidate(round, purpose, i);
-        if (!takes_part(round, id, purpose, all))
+        const uint32_t id = candidate(round, purpose, i);
+        if (!takes_part(round, id, purpose, all)) {
+            first = NULL;
             continue;
+        }
+        elements += round->part->tape.nodes[id].elements;
+        const bool has_room = first != NULL && purpose != BATCH_EARLY && elements <= FOLD_BLOCK &&
+                              candidate(round, purpose, i - 1) + 1 == id;
+        if (has_room && run_continues_in_round(round, id, nodes[i].neighbors)) {
+            first->run++;
+            continue;
+        }
+        first = &nodes[i];
+        first->run = 1;
+        elements = round->part->tape.nodes[id].elements;
         *items += 1;
         const struct slot *slot = &round->slots[id];
         *tensors += slot->eligible + slot->offered - slot->folded;
@@ -195,8 +253,8 @@ static struct batch *batch_new(size_t items, size_t tensors, unsigned tasks, boo
 }
 
 /* Lists the slot's staged contributions at `tensors`. */
-static struct terms list_staged(struct batch *batch, const struct node *node,
-                                const struct slot *slot, struct tensor *tensors)
+static struct terms list_staged(struct batch *batch, uint64_t elements, const struct slot *slot,
+                                struct tensor *tensors)
 {
     size_t n = 0;
     uint32_t *places = batch->places + (tensors - batch->tensors);
@@ -206,7 +264,7 @@ static struct terms list_staged(struct batch *batch, const struct node *node,
             batch->sources[tensors + n - batch->tensors] =
                 (struct tensor_source){t->push, (uint32_t)(t - t->push->terms)};
         tensors[n++] = term_tensor(t);
-        batch->bytes += dtype_array_bytes(t->dtype, node->elements);
+        batch->bytes += dtype_array_bytes(t->dtype, elements);
     }
     return (struct terms){.tensors = tensors,
                           .count = n,
@@ -221,7 +279,8 @@ static float *residuals_of(const struct results *results, const struct node *nod
 }
 
 /* Skips the node of an early fold if there is no memory for its accumulator. */
-static void add_item(struct batch *batch, uint32_t id, struct tensor **tensors)
+static void add_item(struct batch *batch, uint32_t id, struct fold_node *first,
+                     struct tensor **tensors)
 {
     struct round *round = batch->round;
     const struct node *node = &round->part->tape.nodes[id];
@@ -232,15 +291,18 @@ static void add_item(struct batch *batch, uint32_t id, struct tensor **tensors)
         if (slot->sum == NULL)
             return;
     }
-    struct fold_item *item = &batch->items[batch->n_items++];
-    item->slot = slot;
+    first->item = (uint32_t)batch->n_items++;
+    struct fold_item *item = &batch->items[first->item];
     item->node_id = id;
+    item->n_nodes = first->run;
+    item->nodes = first;
     item->rule = rule;
-    item->elements = node->elements;
+    for (uint32_t k = 0; k < item->n_nodes; k++)
+        item->elements += node[k].elements;
     item->contributions = slot->eligible + slot->offered;
     item->weight = slot->weight;
     item->sum = slot->sum;
-    item->terms = list_staged(batch, node, slot, *tensors);
+    item->terms = list_staged(batch, item->elements, slot, *tensors);
     item->out = batch->purpose == BATCH_EARLY ? NULL : round->results->data + node->offset;
     if (item->out != NULL && node->has_residuals)
         item->feedback.after = residuals_of(round->residuals, node);
@@ -249,36 +311,21 @@ static void add_item(struct batch *batch, uint32_t id, struct tensor **tensors)
     *tensors += item->terms.count + slot->offered;
 }
 
-static struct fold_item *item_of(struct batch *batch, uint32_t id)
-{
-    size_t low = 0;
-    size_t high = batch->n_items;
-    while (high - low > 1) {
-        size_t middle = low + (high - low) / 2;
-        if (batch->items[middle].node_id <= id)
-            low = middle;
-        else
-            high = middle;
-    }
-    return &batch->items[low];
-}
-
 /* Appends the tensors of a push in shared memory to the lists of their items. */
 static void add_in_place(struct batch *batch, struct push *push)
 {
-    const struct node *nodes = push->part->tape.nodes;
     const uint32_t place = traces_place(batch->round->traces, push->part, push->worker);
     for (uint32_t i = 0; i < push->n_terms; i++) {
         const struct term *t = &push->terms[i];
-        struct fold_item *item = item_of(batch, t->node);
+        if (batch->nodes[t->node].run == 0) /* the tensor continues the one before */
+            continue;
+        struct fold_item *item = &batch->items[batch->nodes[t->node].item];
         size_t at = (size_t)(item->terms.tensors - batch->tensors) + item->terms.count++;
-        batch->tensors[at] = (struct tensor){.data = push->sources->tensors[i].iov_base,
-                                             .dtype = t->dtype,
-                                             .weight = push->digest.weight};
+        batch->tensors[at] = in_place_tensor(push, i);
         batch->sources[at] = (struct tensor_source){push, i};
         item->weight += push->digest.weight;
         batch->places[at] = place;
-        batch->bytes += dtype_array_bytes(t->dtype, nodes[t->node].elements);
+        batch->bytes += dtype_array_bytes(t->dtype, item->elements);
     }
 }
 
@@ -390,18 +437,19 @@ static bool ensure_results(struct core *core, struct round *round)
     return round->results != NULL && (!has_residuals || round->residuals != NULL);
 }
 
-bool batch_start(struct core *core, struct update *update, struct round *round,
-                 enum batch_purpose purpose, struct batch **started)
+/* Like batch_start(). A batch that has started owns `nodes`. */
+static bool start_with_nodes(struct core *core, struct update *update, struct round *round,
+                             enum batch_purpose purpose, struct fold_node *nodes,
+                             struct batch **started)
 {
     size_t items;
     size_t tensors;
-    *started = NULL;
-    count_items(round, purpose, false, &items, &tensors);
+    plan_items(round, purpose, false, nodes, &items, &tensors);
     const bool all = round->part->rules.error_feedback &&
                      (purpose == BATCH_CLOSE || purpose == BATCH_IN_PLACE) &&
                      (items > 0 || round->results != NULL || residuals_before(round) != NULL);
     if (all)
-        count_items(round, purpose, true, &items, &tensors);
+        plan_items(round, purpose, true, nodes, &items, &tensors);
     if (items == 0)
         return true;
     if (purpose != BATCH_EARLY && !ensure_results(core, round))
@@ -412,14 +460,13 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
         return false;
     batch->round = round;
     batch->purpose = purpose;
+    batch->nodes = nodes;
     if (purpose != BATCH_EARLY)
         batch->before = residuals_before(round);
     struct tensor *at = batch->tensors;
-    for (size_t i = 0; i < n_candidates(round, purpose); i++) {
-        uint32_t id = candidate(round, purpose, i);
-        if (takes_part(round, id, purpose, all))
-            add_item(batch, id, &at);
-    }
+    for (size_t i = 0; i < n_candidates(round, purpose); i++)
+        if (nodes[i].run > 0)
+            add_item(batch, candidate(round, purpose, i), &nodes[i], &at);
     if (batch->n_items == 0) { /* no accumulator could be made */
         free(batch);
         return false;
@@ -444,12 +491,26 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
     return true;
 }
 
+bool batch_start(struct core *core, struct update *update, struct round *round,
+                 enum batch_purpose purpose, struct batch **started)
+{
+    *started = NULL;
+    struct fold_node *nodes = fold_nodes_new(round, purpose);
+    if (nodes == NULL)
+        return false;
+    const bool has_memory = start_with_nodes(core, update, round, purpose, nodes, started);
+    if (*started == NULL)
+        free(nodes);
+    return has_memory;
+}
+
 /* -- Finishing -- */
 
 void batch_drop(struct core *core, struct batch *batch)
 {
     results_unref(core, batch->before);
     batch->round->batch = NULL;
+    free(batch->nodes);
     free(batch);
 }
 
@@ -478,21 +539,23 @@ static uint64_t finish_early(struct core *core, struct round *round, struct fold
     uint64_t taken = item->terms.count;
     if (item->sum != NULL)
         taken = accumulator_floor(item->sum) - item->terms.first;
-    return drop_terms(core, round, item->slot, taken);
+    return drop_terms(core, round, &round->slots[item->node_id], taken);
 }
 
 static void finish_read(struct core *core, struct round *round, struct fold_item *item)
 {
-    struct slot *slot = item->slot;
-    drop_terms(core, round, slot, item->terms.count);
-    accumulator_free(slot->sum);
-    slot->sum = NULL;
-    slot->complete = true;
-    round->results->nodes[item->node_id] =
-        (struct node_sum){.contributions = (uint32_t)item->contributions,
-                          .weight = (uint32_t)item->weight,
-                          .out_of_range = atomic_load(&item->failed),
-                          .squares = atomic_load(&item->squares)};
+    for (uint32_t k = 0; k < item->n_nodes; k++) {
+        struct slot *slot = &round->slots[item->node_id + k];
+        drop_terms(core, round, slot, item->terms.count);
+        accumulator_free(slot->sum);
+        slot->sum = NULL;
+        slot->complete = true;
+        round->results->nodes[item->node_id + k] =
+            (struct node_sum){.contributions = (uint32_t)item->contributions,
+                              .weight = (uint32_t)item->weight,
+                              .out_of_range = atomic_load(&item->nodes[k].failed),
+                              .squares = atomic_load(&item->nodes[k].squares)};
+    }
 }
 
 void batch_finish(struct core *core, struct batch *batch)

@@ -7,10 +7,20 @@
 #include "core/core.h"
 #include "core/rounds/round.h"
 
-/* One node of the fold. */
+/* A node that may take part in the fold. */
+struct fold_node {
+    _Atomic double squares; /* estimate of the squared norm of the node's sum */
+    uint32_t item;          /* index of the item that begins with this node */
+    uint32_t run;           /* nodes of that item; 0: no item begins with this node */
+    uint32_t neighbors; /* its tensors of an in-place fold that follow one for the node before */
+    atomic_bool failed; /* a sum is out of range, or an accumulator found no memory */
+};
+
+/* One node of the fold, or a run of small nodes that fits one block (see node_runs.h). */
 struct fold_item {
-    struct slot *slot; /* the node's slot; only the core reads it, not the fold tasks */
-    uint32_t node_id;
+    uint32_t node_id; /* of the first node; the others follow it on the tape */
+    uint32_t n_nodes;
+    struct fold_node *nodes;
     struct fold_rule rule;
     uint64_t elements;
     uint64_t contributions;
@@ -19,8 +29,6 @@ struct fold_item {
     struct terms terms;
     void *out;                /* where the sum goes; NULL: it stays in the accumulator */
     struct feedback feedback; /* feedback.after NULL: the node has no error feedback */
-    _Atomic double squares;   /* estimate of the squared norm of the node's sum */
-    atomic_bool failed;       /* a sum is out of range, or an accumulator found no memory */
 };
 
 /* `blocks` blocks, from `block` of `item` on, through the items that follow. */
@@ -48,6 +56,7 @@ enum batch_purpose {
 struct batch {
     struct round *round;
     enum batch_purpose purpose;
+    struct fold_node *nodes; /* by node id; with BATCH_COMPLETE, in the order of round.complete */
     size_t n_items;
     struct fold_item *items;       /* ascending by node_id, except with BATCH_COMPLETE */
     struct tensor *tensors;        /* the tensors of all items, one item after the other */

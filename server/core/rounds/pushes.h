@@ -9,7 +9,7 @@
 /* Where the tensors of a push are in shared memory. */
 struct pinned_sources {
     size_t n;
-    struct mapping **mappings; /* one reference per tensor, which keeps its memory mapped */
+    struct mapping **mappings; /* of each tensor; the push has references to them */
     uint64_t *hashes;          /* of a lent push: the XXH3-64 of each tensor when it was accepted */
     struct iovec tensors[];
 };

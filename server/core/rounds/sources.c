@@ -52,6 +52,12 @@ enum code sources_check(const struct push_offer *offer, struct error *error)
     return code;
 }
 
+/* Neighboring tensors in one mapping share a reference, because counting is an atomic operation. */
+static bool has_new_mapping(const struct pinned_sources *sources, size_t i)
+{
+    return i == 0 || sources->mappings[i] != sources->mappings[i - 1];
+}
+
 struct pinned_sources *sources_pin(const struct push_offer *offer)
 {
     const size_t n = offer->n_contributions;
@@ -70,7 +76,8 @@ struct pinned_sources *sources_pin(const struct push_offer *offer)
             (struct iovec){(void *)(uintptr_t)(source->mapping->data + source->offset),
                            contribution_bytes(&offer->contributions[i])};
         pinned->mappings[i] = source->mapping;
-        mapping_ref(source->mapping);
+        if (has_new_mapping(pinned, i))
+            mapping_ref(source->mapping);
     }
     return pinned;
 }
@@ -78,7 +85,8 @@ struct pinned_sources *sources_pin(const struct push_offer *offer)
 void sources_free(struct pinned_sources *sources)
 {
     for (size_t i = 0; sources != NULL && i < sources->n; i++)
-        mapping_unref(sources->mappings[i]);
+        if (has_new_mapping(sources, i))
+            mapping_unref(sources->mappings[i]);
     free(sources);
 }
 
