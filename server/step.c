@@ -112,6 +112,9 @@ static void carry_out_action(struct io_loop *l, const struct event *event, struc
         if (disk_store_keep_sums(s->store, action->copy))
             action_done(s, action);
         break;
+    case ACTION_STORE_AHEAD:
+        disk_store_begin_sums(s->store, action->copy);
+        break;
     case ACTION_FETCH:
         s->storing++;
         list_remove(&action->link);

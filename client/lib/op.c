@@ -4,6 +4,7 @@
 
 #include "lib/pull.h"
 #include "link/clock.h"
+#include "link/keep_alive.h"
 #include "link/report.h"
 #include "link/request_queue.h"
 
@@ -45,6 +46,9 @@ static void op_part_ended(struct request *request)
         op->watcher->push_ended(op);
     if (request == op->push && request->outcome.code != GF_OK && op->pull != NULL)
         request_done(op->pull, &request->outcome);
+    if (request == op->pull && request->outcome.code != GF_OK && op->push != NULL &&
+        op->push->state != REQUEST_DONE)
+        keep_alive_flush(op->push->link); /* nobody waits for the sums any more */
     if (request == op->push && --op->client->pushes_in_flight == 0)
         op->client->driver.news = true;
     if (--op->in_flight > 0)
@@ -299,6 +303,9 @@ bool gf_flush(gf_client *client, uint32_t timeout_ms)
 {
     const uint64_t until_ms = clock_after(clock_now_ms(), timeout_ms);
     pthread_mutex_lock(&client->lock);
+    link_each (link, client)
+        if (client->pushes_in_flight > 0)
+            keep_alive_flush(link);
     const bool have_ended = event_loop_until(client, pushes_have_ended, client, until_ms);
     pthread_mutex_unlock(&client->lock);
     return have_ended;

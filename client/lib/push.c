@@ -16,6 +16,7 @@
 #include "base/checked.h"
 #include "base/shape.h"
 #include "lib/buffer.h"
+#include "link/clock.h"
 #include "link/report.h"
 #include "link/request_queue.h"
 #include "proto/frame.h"
@@ -58,6 +59,22 @@ static struct push_request *push_of(struct request *request)
 
 /* -- Sending ----------------------------------------------------------------------------------- */
 
+/* The caller of a paired push waits for the other workers anyway, so the server may hold the push
+ * until they come. Half of the time is left for storing it if they do not. */
+static void push_set_hold(const struct push_request *push, Gradfold__V1__Push *message)
+{
+    const struct request *request = &push->request;
+    struct link *link = request->link;
+    if (!push->options.is_of_program || !push->options.is_paired || !message->final)
+        return;
+    const uint64_t now_ms = clock_now_ms();
+    const bool may_wait = request->order > link->flushed_order && request->deadline_ms > now_ms;
+    const uint64_t ms = may_wait ? (request->deadline_ms - now_ms) / 2 : 0;
+    SET(message, hold_ms, ms < UINT32_MAX ? (uint32_t)ms : UINT32_MAX);
+    if (may_wait)
+        link->held_order = request->order;
+}
+
 /* skip: bytes at the beginning of the body that are not sent */
 static gf_code push_pack(struct push_request *push, bool in_buffers, uint64_t skip, gf_error *error)
 {
@@ -66,6 +83,7 @@ static gf_code push_pack(struct push_request *push, bool in_buffers, uint64_t sk
     tensors.n_buffers = tensors.n_offsets = in_buffers ? tensors.n_nodes : 0;
     tensor_list_shorten(&tensors);
     message.tensors = &tensors;
+    push_set_hold(push, &message);
     Gradfold__V1__Request *request = REQUEST(push, PUSH, &message);
     request->has_job_id = push->job_id != 0;
     request->job_id = push->job_id;

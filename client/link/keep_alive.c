@@ -30,16 +30,14 @@ uint64_t keep_alive_due_ms(const struct link *link)
 
 static void keep_alive_ended(struct request *request)
 {
-    request->link->keep_alive = NULL;
+    if (request->link->keep_alive == request)
+        request->link->keep_alive = NULL;
     request_free(request);
 }
 
-void keep_alive_tick(struct link *link, uint64_t now_ms)
+static void keep_alive_send(struct link *link)
 {
     Gradfold__V1__KeepAlive message = GRADFOLD__V1__KEEP_ALIVE__INIT;
-    if (now_ms < keep_alive_due_ms(link))
-        return;
-    link->sent_ms = now_ms; /* without memory, the next attempt comes after the usual interval */
     struct request *request = calloc(1, sizeof *request);
     if (request == NULL)
         return;
@@ -52,4 +50,19 @@ void keep_alive_tick(struct link *link, uint64_t now_ms)
     }
     link->keep_alive = request;
     request_submit(request);
+}
+
+void keep_alive_tick(struct link *link, uint64_t now_ms)
+{
+    if (now_ms < keep_alive_due_ms(link))
+        return;
+    link->sent_ms = now_ms; /* without memory, the next attempt comes after the usual interval */
+    keep_alive_send(link);
+}
+
+void keep_alive_flush(struct link *link)
+{
+    if (link->held_order > link->flushed_order && link->state == LINK_READY)
+        keep_alive_send(link);
+    link->flushed_order = link->last_order;
 }

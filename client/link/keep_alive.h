@@ -19,3 +19,7 @@ uint64_t keep_alive_due_ms(const struct link *link);
 
 /* Queues a KeepAlive if one is due. */
 void keep_alive_tick(struct link *link, uint64_t now_ms);
+
+/* Makes the server count the pushes that were submitted so far. It holds a push only until another
+ * request comes (Push.hold_ms), so this queues a KeepAlive if one may be held. */
+void keep_alive_flush(struct link *link);

@@ -154,6 +154,8 @@ struct link {
     bool cannot_map;           /* mmap() has failed once, so memory is shared only on request */
     bool has_urgent_request;   /* the driver must send once more, even if its own wait is over */
     uint64_t last_order;       /* request.order of the newest submitted request */
+    uint64_t held_order;       /* request.order of the newest push that the server may hold */
+    uint64_t flushed_order;    /* the server must not hold the pushes up to this one */
 
     /* Receiving. */
     struct frame_reader reader;

@@ -181,6 +181,9 @@ static void handle_event(struct core *core, const struct event *event, struct up
         seats_note_goodbye(event->peer);
         disputes_decide(core, update);
         break;
+    case EVENT_FLUSH:
+        in_place_flush(core, &event->peer->intake);
+        break;
     case EVENT_PEER_ANSWERS:
         event->peer->answered_ms = event->now_ms;
         disputes_decide(core, update);

@@ -71,6 +71,7 @@ enum event_kind {
     /* Everything else. */
     EVENT_PEER_LOST,    /* peer: its connection is closed, and nobody writes to its staging */
     EVENT_GOODBYE,      /* peer: its client ends in an orderly way */
+    EVENT_FLUSH,        /* peer: its push must not be held any longer */
     EVENT_PEER_ANSWERS, /* peer: its machine has answered since ACTION_PROBE */
     EVENT_TICK,         /* time has passed */
     EVENT_STOP,         /* answer all requests with UNAVAILABLE from now on */
@@ -128,6 +129,7 @@ enum action_kind {
     ACTION_PROBE,        /* send EVENT_PEER_ANSWERS if the peer's machine answers */
     ACTION_FOLD,         /* call fold_task_run() on any thread, then send EVENT_FOLDED */
     ACTION_STORE,        /* copy sums to the store, then send EVENT_STORED */
+    ACTION_STORE_AHEAD,  /* the store may begin with copy.ready bytes; ACTION_STORE will follow */
     ACTION_FETCH,        /* read a blob from the store, then send EVENT_FETCHED */
     ACTION_ROUND_CLOSED, /* log that a round is closed */
     ACTION_LACKS_MEMORY, /* log that a round of the part waits for memory */
@@ -150,16 +152,17 @@ struct action {
 
 /* The sums of a round that is closed when the store has a copy. */
 struct sums_copy {
-    struct action action; /* ACTION_STORE */
+    struct action action; /* ACTION_STORE or ACTION_STORE_AHEAD */
     struct round *round;
     const unsigned char *data;
     uint64_t bytes;
+    uint64_t ready;                 /* the fold has ended for so many bytes of `data` */
     const unsigned char *residuals; /* the quantization error of the sums */
     uint64_t residuals_bytes;       /* 0: the part has no error feedback */
 
     /* Set by the store. */
     struct stored_sums stored;
-    unsigned unwritten; /* copies that are still being written */
+    unsigned unwritten; /* copies that are still being written, and 1 until ACTION_STORE */
     bool failed;        /* the store had no memory or space for a copy */
 };
 
@@ -177,6 +180,7 @@ struct blob_fetch {
 enum intake_state {
     INTAKE_NONE,     /* the peer may offer a push */
     INTAKE_WAITING,  /* read nothing from the peer until ACTION_GRANT or ACTION_REPLY */
+    INTAKE_HELD,     /* the push waits for others. The peer may pull; send EVENT_FLUSH for more */
     INTAKE_GRANTED,  /* the body is arriving, or is being copied from the client's memory */
     INTAKE_REFUSED,  /* refused after the grant: drop the body, then send EVENT_BODY_DROPPED */
     INTAKE_DISPUTED, /* there is no push; read nothing from the peer until ACTION_REPLY */
@@ -196,8 +200,9 @@ struct intake {
     struct push *push;
     struct body_check check;
     struct list link; /* entry in part.intakes, or in core.disputes */
-    struct list wait; /* entry in part.waiting or in_place.pushes, while INTAKE_WAITING */
+    struct list wait; /* entry in part.waiting or in_place.pushes, while the push waits */
     struct action action;
+    struct action abandon; /* ACTION_ABANDON */
     struct reply reply;
     struct dispute dispute;     /* valid with INTAKE_DISPUTED */
     struct record record;       /* RECORD_PUSH */

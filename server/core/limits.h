@@ -95,7 +95,9 @@ enum {
 #define LIMIT_PUSHES_PER_ROUND       (UINT32_C(1) << 22) /* most pushes that one round accepts */
 #define LIMIT_CONTRIBUTIONS_PER_NODE UINT32_MAX
 enum {
-    IN_PLACE_WAIT_MS = 100 /* a push that could be folded in place waits this long for the others */
+    /* A push that could be folded in place waits for the others: so long if it names no time, */
+    IN_PLACE_WAIT_MS = 100,
+    LIMIT_HOLD_MS = 6000 /* and never longer than this */
 };
 
 enum {

@@ -142,6 +142,8 @@ struct push_offer {
     const uint64_t *after; /* sequences of the worker's earlier pushes, which must have counted */
     size_t n_after;
     bool promises_goodbye; /* the client sends Goodbye unless it is killed or fails */
+    bool has_hold;
+    uint32_t hold_ms; /* how long the push may wait for the in-place fold */
     bool has_checksum;
     uint64_t checksum; /* XXH3-64 of the tensors */
     const struct contribution *contributions;

@@ -10,6 +10,8 @@
  *    - INTAKE_GRANTED, fill_staging: the next reads go directly into staging. Tensors that are in
  *      buffers are copied there. A store on a disk writes the body meanwhile. When the body is
  *      complete and written, the core gets an event.
+ *    - INTAKE_HELD: the push waits for those of other workers, and the next requests are read. It
+ *      is flushed if one of them is postponed, or the connection ends. The end waits for it.
  *    - INTAKE_REFUSED: the push was refused while its body was being received. Staging is
  *      returned.
  *    - INTAKE_DISPUTED: the push is refused, but the reason is not known yet. Nothing is read.
@@ -57,6 +59,11 @@ enum {
 static bool is_copying(const struct connection *c)
 {
     return c->sharing && c->sharing->copying;
+}
+
+static bool takes_requests(const struct connection *c)
+{
+    return c->intake == INTAKE_NONE || c->intake == INTAKE_HELD;
 }
 
 /* -- Parsing frames. Each function returns false when it needs more bytes -- */
@@ -112,6 +119,14 @@ static bool turn_has_time(struct connection *c)
     return false;
 }
 
+static bool note_header(struct connection *c, bool is_handled)
+{
+    c->reads_header = !is_handled;
+    if (is_handled && c->header_bytes > 0)
+        release_header(c);
+    return is_handled || c->is_postponed;
+}
+
 static bool read_header(struct connection *c)
 {
     struct error error;
@@ -134,11 +149,7 @@ static bool read_header(struct connection *c)
     counter_add(&c->net->config.counters->requests_received, 1);
     c->turn_bytes += REQUEST_COST;
     c->unmarked_requests++;
-    c->body_left = c->reader.prefix.body_bytes;
-    c->reads_header = !incoming_handle(c);
-    if (!c->reads_header && c->header_bytes > 0)
-        release_header(c);
-    return !c->reads_header;
+    return note_header(c, incoming_handle(c));
 }
 
 /* Takes up to `most` bytes of the body from the input. Returns how many. */
@@ -191,26 +202,31 @@ static bool fill_staging(struct connection *c)
  * core, or the end of a copy. */
 static bool take_step(struct connection *c)
 {
-    if (c->state != CONNECTION_OPEN || c->must_close) {
+    const bool is_open = c->state == CONNECTION_OPEN && !c->must_close;
+    if (!is_open)
         c->input.n = 0;
+    if (!is_open && !c->has_held_push)
         return false;
-    }
     if (is_copying(c)) {
         if (c->intake == INTAKE_REFUSED)
             c->sharing->is_cancelled = true;
         return false;
     }
-    if (c->reads_header) {
-        c->reads_header = !incoming_continue(c);
-        if (!c->reads_header)
-            release_header(c);
-        return !c->reads_header;
-    }
+    if (is_open && c->reads_header && !c->is_postponed)
+        return note_header(c, incoming_continue(c));
+    if (c->intake == INTAKE_NONE && c->is_postponed)
+        return note_header(c, incoming_handle(c));
     if (c->intake == INTAKE_NONE)
         return c->body_left > 0 ? drop_body(c) : read_header(c);
+    if (c->intake == INTAKE_HELD && is_open && !c->eof && !c->is_postponed)
+        return read_header(c);
+    if (c->intake == INTAKE_HELD) {
+        connection_submit(c, &(struct event){.kind = EVENT_FLUSH, .peer = &c->peer});
+        return true;
+    }
     if (c->intake == INTAKE_WAITING || c->intake == INTAKE_DISPUTED)
         return false;
-    if (c->intake == INTAKE_GRANTED && !c->eof)
+    if (c->intake == INTAKE_GRANTED && (!c->eof || c->has_held_push))
         return fill_staging(c);
     if (!connection_keep_body(c, true))
         return false;
@@ -226,7 +242,7 @@ static bool wants_bytes(struct connection *c)
         return false;
     if (c->state != CONNECTION_OPEN)
         return c->state == CONNECTION_DRAINING;
-    if (c->intake == INTAKE_NONE)
+    if (takes_requests(c))
         return !c->reads_header && (c->body_left > 0 || !sender_full(&c->sender));
     return c->intake == INTAKE_GRANTED && c->body_left > 0;
 }
@@ -368,7 +384,7 @@ static bool is_over(struct connection *c)
 {
     if (c->must_close)
         return true;
-    if (!c->eof || has_unsent(c))
+    if (!c->eof || has_unsent(c) || c->has_held_push)
         return false;
     return c->state == CONNECTION_DRAINING ? c->drained_by_ms > 0 : !will_answer(c);
 }
@@ -376,12 +392,16 @@ static bool is_over(struct connection *c)
 /* The core forgets the connection. False: not yet, as another thread still uses its memory. */
 static bool leave_core(struct connection *c)
 {
+    if (!incoming_drop(c))
+        return false;
+    if (c->intake == INTAKE_HELD)
+        connection_set_dirty(c); /* the next turn flushes the push */
+    if (c->has_held_push)
+        return false;
     if (is_copying(c)) {
         c->sharing->is_cancelled = true;
         return false;
     }
-    if (!incoming_drop(c))
-        return false;
     if (!c->known)
         return true;
     if (!connection_keep_body(c, true))
@@ -407,6 +427,7 @@ static void connection_free(struct connection *c)
     frame_reader_free(&c->reader);
     sharing_free(c->sharing);
     free(c->input.held);
+    free(c->header_copy);
     free(c);
 }
 
@@ -468,8 +489,8 @@ static void handle_input(struct connection *c)
             ;
         list_remove(&c->dirty); /* the next lines act on the notes up to here */
         flush(c);
-    } while (c->input.n > 0 && c->intake == INTAKE_NONE && !c->reads_header &&
-             !sender_full(&c->sender) && turn_has_time(c));
+    } while (c->input.n > 0 && takes_requests(c) && !c->reads_header && !sender_full(&c->sender) &&
+             turn_has_time(c));
 }
 
 static bool is_in_frame(const struct connection *c)

@@ -146,6 +146,9 @@ struct connection {
     size_t header_bytes;      /* bytes of net_config.headers that an incomplete header uses */
     bool reads_header;        /* the thread pool reads a long header, or will */
     struct list long_header;  /* net.long_headers.waiting */
+    bool has_held_push;       /* the current push is or was INTAKE_HELD, so it must still count */
+    bool is_postponed;        /* with reads_header: the request waits for the end of the intake */
+    uint8_t *header_copy;     /* of a short request that was postponed */
     struct pace receiving;
 
     /* Writing. */

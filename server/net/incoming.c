@@ -8,6 +8,9 @@
  * A header of 4 MiB needs 0.2 s, so the thread pool reads long headers. The connection does nothing
  * else until then.
  *
+ * While a push of the connection is held, a pull can overtake it. Other requests are postponed: the
+ * push is flushed, and their header is read again when it is decided.
+ *
  * What can go wrong:
  *   1  the header is not valid, or needs too much memory: the request is refused
  *   1  the thread pool takes no work: the I/O loop reads the header
@@ -15,6 +18,8 @@
 #include "net/incoming.h"
 
 #include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
 
 #include "core/limits.h"
 #include "net/connection.h"
@@ -184,9 +189,36 @@ static enum code act(struct connection *c, struct incoming *r, struct error *err
     return submit_request(c, &r->decoded, error);
 }
 
+static bool may_overtake_push(const struct incoming *r)
+{
+    return r->message && r->body_bytes == 0 &&
+           (r->message->op_case == GRADFOLD__V1__REQUEST__OP_PULL ||
+            r->message->op_case == GRADFOLD__V1__REQUEST__OP_END_VIEW);
+}
+
+/* A long header stays in the reader's own memory. A short one may lie in the input. */
+static void postpone(struct connection *c, const struct incoming *r)
+{
+    c->is_postponed = true;
+    if (r->n > LONG_HEADER_BYTES)
+        return;
+    uint8_t *copy = malloc(r->n);
+    if (copy)
+        c->reader.header = memcpy(copy, r->header, r->n);
+    else
+        c->must_close = true;
+    free(c->header_copy);
+    c->header_copy = copy;
+}
+
 static void handle_incoming(struct connection *c, struct incoming *r)
 {
     struct error error;
+    if (c->intake != INTAKE_NONE && !may_overtake_push(r)) {
+        postpone(c, r);
+        return;
+    }
+    c->body_left = r->body_bytes;
     if (!r->message)
         connection_refuse(c, r->id, &r->error);
     else if (act(c, r, &error) != CODE_OK)
@@ -230,7 +262,7 @@ static void incoming_begin(struct incoming *r, const struct connection *c)
     r->arena.limit = enough < LIMIT_HEADER_ARENA_BYTES ? enough : LIMIT_HEADER_ARENA_BYTES;
     r->header = c->reader.header;
     r->n = c->reader.prefix.header_bytes;
-    r->body_bytes = c->body_left;
+    r->body_bytes = c->reader.prefix.body_bytes;
     r->buffers = sharing_buffers(c);
 }
 
@@ -265,7 +297,7 @@ bool incoming_continue(struct connection *c)
         return false;
     handle_incoming(c, &h->request);
     end_long_header(h);
-    return true;
+    return !c->is_postponed;
 }
 
 bool incoming_drop(struct connection *c)
@@ -284,6 +316,7 @@ bool incoming_drop(struct connection *c)
 bool incoming_handle(struct connection *c)
 {
     struct incoming *r = &c->net->request;
+    c->is_postponed = false;
     if (c->reader.prefix.header_bytes > LONG_HEADER_BYTES) {
         list_append(&c->net->long_headers.waiting, &c->long_header);
         read_next(&c->net->long_headers);
@@ -293,5 +326,5 @@ bool incoming_handle(struct connection *c)
     read_request(r);
     handle_incoming(c, r);
     incoming_forget(r);
-    return true;
+    return !c->is_postponed;
 }

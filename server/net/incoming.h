@@ -40,7 +40,8 @@ struct long_headers {
 };
 
 /* Handles the header that connection.reader has found. Returns false if it is long: then the
- * connection gets a turn when incoming_continue() can succeed. */
+ * connection gets a turn when incoming_continue() can succeed. Both also return false if they set
+ * connection.is_postponed: call this function again when the intake has ended. */
 MUST_USE bool incoming_handle(struct connection *connection);
 
 /* Handles the long header. False: it is not read yet. */

@@ -39,6 +39,8 @@ void net_notify(struct net *here, struct peer *peer)
     struct net *there = c->net;
     if (there == here) {
         c->intake = peer->intake.state;
+        if (c->intake != INTAKE_WAITING && c->intake != INTAKE_GRANTED)
+            c->has_held_push = c->intake == INTAKE_HELD;
         connection_set_dirty(c);
     } else if (list_empty(&c->mailed)) {
         if (list_empty(&there->mailed))

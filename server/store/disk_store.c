@@ -308,19 +308,37 @@ static struct stored_body *begin_copy(struct disk_store *w, struct sums_copy *co
         return NULL;
     body->copy = copy;
     body->data = data;
-    body->arrived = body->length;
     copy->unwritten++;
     place_body(w, body);
-    list_append(&w->queue, &body->list);
     return &body->stored;
+}
+
+static void continue_copy(struct disk_store *w, struct stored_body *stored, uint64_t ready)
+{
+    struct disk_body *body = disk_body_of(stored);
+    if (body == NULL)
+        return;
+    body->arrived = ready;
+    if (has_piece(w, body) && list_empty(&body->list))
+        list_append(&w->queue, &body->list);
+}
+
+void disk_store_begin_sums(struct store *store, struct sums_copy *copy)
+{
+    if (copy->unwritten == 0) {
+        copy->unwritten = 1;
+        copy->stored.sums = begin_copy(on_disk(store), copy, copy->data, copy->bytes);
+    }
+    continue_copy(on_disk(store), copy->stored.sums, copy->ready);
 }
 
 bool disk_store_keep_sums(struct store *store, struct sums_copy *copy)
 {
-    copy->stored.sums = begin_copy(on_disk(store), copy, copy->data, copy->bytes);
+    disk_store_begin_sums(store, copy);
     copy->stored.residuals =
         begin_copy(on_disk(store), copy, copy->residuals, copy->residuals_bytes);
-    return copy->unwritten == 0;
+    continue_copy(on_disk(store), copy->stored.residuals, copy->residuals_bytes);
+    return --copy->unwritten == 0;
 }
 
 static void forget_copy(struct store *store, struct stored_body *stored)

@@ -55,6 +55,9 @@ bool disk_store_keep_body(struct store *store, struct peer *peer, bool drop);
 /* The push that the peer was sending was not accepted, or its record is written. */
 void disk_store_forget_body(struct store *store, struct peer *peer);
 
+/* Carries out ACTION_STORE_AHEAD. */
+void disk_store_begin_sums(struct store *store, struct sums_copy *copy);
+
 /* Carries out ACTION_STORE. Returns true if that is done. Otherwise disk_store_end_task() tells
  * when. */
 bool disk_store_keep_sums(struct store *store, struct sums_copy *copy);

@@ -216,6 +216,8 @@ static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *m
         .after = from->after,
         .n_after = from->n_after,
         .promises_goodbye = from->promises_goodbye,
+        .has_hold = from->has_hold_ms,
+        .hold_ms = from->hold_ms,
         .has_checksum = from->has_body_checksum,
         .checksum = from->body_checksum,
         .contributions = tensors.contributions,

@@ -25,7 +25,8 @@ static Gradfold__V1__RoundStatus *encode_round(struct arena *arena, const struct
                                                uint64_t now_ms)
 {
     Gradfold__V1__RoundStatus *to = arena_alloc(arena, sizeof *to);
-    uint32_t *workers = arena_alloc(arena, round->n_final * sizeof *workers);
+    const uint32_t most = round->n_final + (round->in_place ? round->in_place->n_waiting : 0);
+    uint32_t *workers = arena_alloc(arena, most * sizeof *workers);
     if (!to || !workers)
         return NULL;
     gradfold__v1__round_status__init(to);
@@ -35,10 +36,10 @@ static Gradfold__V1__RoundStatus *encode_round(struct arena *arena, const struct
     SET(to, bytes, round->bytes);
     SET(to, age_ms, now_ms - round->opened_ms);
     to->final_workers = workers;
-    to->n_final_workers = round->n_final;
-    for (uint32_t word = 0, n = 0; n < round->n_final; word++) /* a part can have millions */
-        for (uint64_t bits = round->final[word]; bits != 0; bits &= bits - 1)
-            workers[n++] = word * 64 + (uint32_t)__builtin_ctzll(bits);
+    for (uint32_t word = 0; /* a part can have millions */
+         to->n_final_workers < most && word * UINT64_C(64) < round->part->rules.world_size; word++)
+        for (uint64_t bits = round_arrived_workers(round, word); bits != 0; bits &= bits - 1)
+            workers[to->n_final_workers++] = word * 64 + (uint32_t)__builtin_ctzll(bits);
     return to;
 }
 

@@ -104,7 +104,8 @@ void expect_before(struct sim *sim, struct request *r, const struct event *event
         sim->stopping = true;
     if (event->kind <= EVENT_CLOSE_ROUND)
         before_request(sim, r);
-    if (event->kind == EVENT_BODY_COMPLETE && !r->replied) {
+    if (event->kind == EVENT_BODY_COMPLETE && !r->replied &&
+        !event->peer->intake.push->is_unstored) {
         if (r->message->offer.any_round && r->same == NULL)
             r->round = model_push_round(r->admitted, r->message);
         struct verdict_model v = r->same != NULL ? model_compare(r->same, r->message)
@@ -201,8 +202,19 @@ static bool job_may_be_refused(struct sim *sim, const struct request *r)
     return plan_needed_bytes(r->job) > core_memory_left(sim->rig.core);
 }
 
+/* A push that was held counts before a request closes its round. */
+static bool must_close_later(const struct request *r, const struct reply *reply)
+{
+    return r->kind == EVENT_CLOSE_ROUND && reply->error.code == CODE_UNAVAILABLE &&
+           reply->part != NULL && round_open(reply->part)->is_asked_to_close;
+}
+
 static bool other_is_right(struct sim *sim, struct request *r, const struct reply *reply)
 {
+    if (must_close_later(r, reply)) {
+        sim->verdict_due = false;
+        return true;
+    }
     if (reply->error.code == CODE_RESOURCE_EXHAUSTED && r == sim->current_request &&
         sim->verdict_due && job_may_be_refused(sim, r)) {
         sim->verdict_due = false;

@@ -102,6 +102,7 @@ static void carry_out(struct sim *sim, struct action *action)
     case ACTION_PART_TAKEN: /* no job of a plan ends, or is only in memory */
         sim_fail(sim, "the server has deleted the unfinished job %s", action->part->job->name);
         break;
+    case ACTION_STORE_AHEAD:  /* a store need not act on it */
     case ACTION_LACKS_MEMORY: /* only for the log */
         break;
     case ACTION_FETCH:

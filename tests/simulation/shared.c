@@ -145,8 +145,10 @@ struct verdict_model shared_verdict(const struct request *r, struct verdict_mode
 
 bool shared_in_place(const struct sim *sim, const struct request *r)
 {
+    const struct push_offer *offer = r->sharing != NULL ? &r->sharing->offer : &r->offer;
+    const bool may_wait = offer->hold_ms > 0 || (r->sharing != NULL && !offer->has_checksum);
     if ((sim->current->kind != EVENT_FOLDED && sim->current->kind != EVENT_STORED) ||
-        r->sharing == NULL || !r->message->offer.final || r->message->offer.has_checksum)
+        !offer->final || !may_wait)
         return false;
     struct verdict_model v = model_commit(r->admitted, r->message, r->round);
     return v.code == CODE_OK && !v.repeated;

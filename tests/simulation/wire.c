@@ -70,6 +70,12 @@ void wire_send(struct sim *sim, struct wire *w, struct request *r)
         r->offer.skip_hash = body_hash(r->message->body, 0, r->offer.skip);
         left = r->offer.body_bytes - r->offer.skip;
     }
+    if (r->message != NULL && (r->sharing == NULL || r->sharing->moods == 0) &&
+        sim_percent(sim, 50)) {
+        struct push_offer *offer = r->sharing != NULL ? &r->sharing->offer : &r->offer;
+        offer->has_hold = true;
+        offer->hold_ms = (uint32_t)sim_below(sim, IN_PLACE_WAIT_MS + 1);
+    }
     for (int pieces = 3; left > 0; pieces--) {
         uint64_t n = pieces == 1 ? left : 1 + sim_below(sim, left);
         add_segment(sim, w, r, n);
@@ -132,7 +138,8 @@ static struct event event_of(struct wire *w, struct request *r)
 
 static bool is_body(const struct wire *w)
 {
-    return w->intake != NULL && w->peer->intake.state != INTAKE_WAITING;
+    const enum intake_state state = w->peer->intake.state;
+    return w->intake != NULL && state != INTAKE_WAITING && state != INTAKE_HELD;
 }
 
 /* Reads a part of the body into the staging. Drops the bytes if the push was refused. */
@@ -163,7 +170,8 @@ static bool settle_body(struct sim *sim, struct wire *w)
     bool whole = state == INTAKE_GRANTED && room == 0;
     if (!whole && state != INTAKE_REFUSED)
         return false;
-    w->intake = NULL;
+    if (!whole || !w->peer->intake.push->is_unstored) /* or else it is granted again */
+        w->intake = NULL;
     server_submit(sim, &(struct event){.kind = whole ? EVENT_BODY_COMPLETE : EVENT_BODY_DROPPED,
                                        .peer = w->peer,
                                        .request_id = r->id});
@@ -214,6 +222,10 @@ static bool advance(struct sim *sim, struct wire *w)
     if (w->arrived == 0)
         return false;
     struct packet segment = w->sent[w->first];
+    if (w->peer->intake.state == INTAKE_HELD && segment.request->kind != EVENT_PULL) {
+        server_submit(sim, &(struct event){.kind = EVENT_FLUSH, .peer = w->peer});
+        return true;
+    }
     w->first = (w->first + 1) % WIRE_SEGMENTS;
     w->n--;
     w->arrived--;

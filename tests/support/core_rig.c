@@ -144,6 +144,8 @@ static void carry_out(struct rig *rig, struct update *update, struct follow_ups 
             rig->n_granted++;
         } else if (action->kind == ACTION_FOLD) {
             list_append(&rig->folds, link);
+        } else if (action->kind == ACTION_STORE_AHEAD && rig->store != NULL && !rig->killed) {
+            disk_store_begin_sums(rig->store, action->copy);
         } else if (action->kind == ACTION_STORE) {
             if (keep_sums(rig, action->copy))
                 follow_up(f, (struct event){.kind = EVENT_STORED, .copy = action->copy});

@@ -35,11 +35,13 @@
 #include <inttypes.h>
 
 #include "core/requests/checkpoint_push.h"
+#include "core/requests/in_place.h"
 #include "core/requests/intake.h"
 #include "core/requests/pull.h"
 #include "core/requests/push_check.h"
 #include "core/requests/reply.h"
 #include "core/requests/reused_names.h"
+#include "core/requests/staging.h"
 #include "core/rounds/admission.h"
 #include "core/rounds/body.h"
 #include "core/rounds/idempotency_keys.h"
@@ -177,6 +179,16 @@ static void answer_repeated(struct core *core, struct update *update, struct pee
     push_end(core, push);
 }
 
+/* The store has no copy of the body. The push waits in place, or is granted again for that copy. */
+static void hold_or_store(struct core *core, struct intake *intake)
+{
+    struct error refusal;
+    in_place_needs_store(intake);
+    intake_wait_again(core, intake);
+    if (check_body(intake, &refusal) != CODE_OK || !in_place_join(core, intake))
+        staging_wait(core, intake);
+}
+
 void push_body_complete(struct core *core, const struct event *event, struct update *update)
 {
     struct intake *intake = &event->peer->intake;
@@ -190,6 +202,8 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
         blob_push_complete(core, update, event->peer);
     else if (push->repeats)
         answer_repeated(core, update, event->peer);
+    else if (push->is_unstored)
+        hold_or_store(core, intake);
     else
         commit_push(core, event, update);
 }
@@ -199,10 +213,14 @@ void push_commit_in_place(struct core *core, struct update *update, struct round
 {
     list_each (wait, &round->in_place->pushes) {
         struct peer *peer = list_entry(list_entry(wait, struct intake, wait), struct peer, intake);
-        struct push *push = intake_take(core, peer);
+        struct push *push = peer->intake.push;
+        push->digest.checksum = push->has_arrived ? body_digest(&peer->intake.check, push)
+                                                  : atomic_load(&push->in_place_hash);
+        intake_take(core, peer);
         push->in_place = NULL;
+        if (push->has_arrived)
+            push_free_body(core, push);
         push->without_body = true;
-        push->digest.checksum = atomic_load(&push->in_place_hash);
         must(idempotency_keys_find(&round->keys, push->worker, push->sequence) == NULL);
         reply_to_push(peer, push);
         add_grad_all(core, update, peer, round, push, now_ms);

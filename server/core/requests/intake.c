@@ -12,24 +12,40 @@ void intake_grant(struct core *core, struct update *update, struct peer *peer)
 {
     struct intake *intake = &peer->intake;
     core->stats.bodies_receiving++;
-    intake->push->part->arriving_bytes += push_cost(intake->push);
+    if (!intake->push->has_arrived)
+        intake->push->part->arriving_bytes += push_cost(intake->push);
+    intake->push->has_arrived = false;
     intake->state = INTAKE_GRANTED;
     intake->action.kind = ACTION_GRANT;
     intake->action.peer = peer;
     list_append(&update->actions, &intake->action.link);
 }
 
+void intake_wait_again(struct core *core, struct intake *intake)
+{
+    core->stats.bodies_receiving--;
+    core->stats.pushes_waiting++;
+    intake->push->has_arrived = true;
+    intake->state = INTAKE_WAITING;
+}
+
+static bool intake_waits(const struct intake *intake)
+{
+    return intake->state == INTAKE_WAITING || intake->state == INTAKE_HELD;
+}
+
 struct push *intake_take(struct core *core, struct peer *peer)
 {
     struct intake *intake = &peer->intake;
     struct push *push = intake->push;
-    if (intake->state == INTAKE_WAITING) {
+    if (intake_waits(intake)) {
         core->stats.pushes_waiting--;
         in_place_leave(core, push);
     } else {
         core->stats.bodies_receiving--;
-        push->part->arriving_bytes -= push_cost(push);
     }
+    if (!intake_waits(intake) || push->has_arrived)
+        push->part->arriving_bytes -= push_cost(push);
     list_remove(&intake->link);
     list_remove(&intake->wait);
     if (intake->check.xxh3 != NULL)
@@ -51,7 +67,7 @@ void intake_refuse_with_reply(struct core *core, struct update *update, struct p
     struct intake *intake = &peer->intake;
     reply_name_push(&intake->reply, intake->push->worker);
     reply_send(core, update, &intake->action, &intake->reply);
-    if (intake->state == INTAKE_WAITING) {
+    if (intake_waits(intake)) {
         intake_end(core, peer);
         return;
     }
@@ -62,7 +78,7 @@ void intake_refuse_with_reply(struct core *core, struct update *update, struct p
 void intake_refuse(struct core *core, struct update *update, struct peer *peer, enum code code,
                    const char *why)
 {
-    if (peer->intake.state != INTAKE_WAITING && peer->intake.state != INTAKE_GRANTED)
+    if (!intake_waits(&peer->intake) && peer->intake.state != INTAKE_GRANTED)
         return;
     error_set(&reply_to_push(peer, peer->intake.push)->error, code, "%s", why);
     intake_refuse_with_reply(core, update, peer);

@@ -7,6 +7,9 @@
 /* The push has its staging: its body can be read. */
 void intake_grant(struct core *core, struct update *update, struct peer *peer);
 
+/* The body is complete, and its push waits with its staging. The caller says for what. */
+void intake_wait_again(struct core *core, struct intake *intake);
+
 /* Ends the intake and returns its push. */
 struct push *intake_take(struct core *core, struct peer *peer);
 

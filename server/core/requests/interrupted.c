@@ -32,7 +32,7 @@ static void interrupted_end(struct core *core, struct interrupted *i)
 static bool can_continue(const struct core *core, const struct intake *intake)
 {
     const struct push *push = intake->push;
-    if (intake->state != INTAKE_GRANTED)
+    if (intake->state != INTAKE_GRANTED && !push->has_arrived)
         return false;
     /* A body in shared memory is not sent, and the body of a repeat is not kept. */
     const bool stages_sent_bytes = push->sources == NULL && !push->repeats;
@@ -74,7 +74,7 @@ void interrupted_keep(struct core *core, struct peer *peer, uint64_t now_ms)
 {
     struct intake *intake = &peer->intake;
     struct interrupted *i = NULL;
-    if (intake->state != INTAKE_NONE && can_continue(core, intake) && intake->check.received > 0)
+    if (intake->state == INTAKE_GRANTED && can_continue(core, intake) && intake->check.received > 0)
         i = malloc(sizeof *i);
     if (i == NULL) {
         intake_end(core, peer);
@@ -99,9 +99,8 @@ static bool arrives_elsewhere(struct core *core, struct update *update, const st
         if (peer->client_id != client->client_id || !has_same_header(intake->push, probe) ||
             !can_continue(core, intake))
             continue;
-        intake->action.kind = ACTION_ABANDON;
-        intake->action.peer = peer;
-        list_append(&update->actions, &intake->action.link);
+        intake->abandon = (struct action){.kind = ACTION_ABANDON, .peer = peer};
+        list_append(&update->actions, &intake->abandon.link);
         return true;
     }
     return false;
@@ -136,6 +135,7 @@ void interrupted_continue(struct core *core, struct update *update, const struct
     list_remove(&found->link);
     free(found);
     intake->push->request_id = event->request_id;
+    intake->push->hold_until_ms = probe->hold_until_ms;
     list_append(&intake->push->part->intakes, &intake->link);
     intake_grant(core, update, event->peer);
 }

@@ -22,7 +22,7 @@
  *
  *   partial sum     offer_partial_sum()    the sum of some micro-batches of an elastic job
  *   shared memory   offer_shared_body()    the body is copied from the client's memory, or is lent
- *   in-place fold   in_place_join()        a body in shared memory is added without a copy
+ *   in-place fold   in_place_join()        a final push is added without a copy
  *   resumed body    offer_resumed_body()   the first bytes came on a connection that was lost
  *   repeat          offer_repeat()         the idempotency key is used, so nothing is added
  *   blob            offer_blob()           a block of a checkpoint, which belongs to no round */
@@ -127,6 +127,7 @@ static enum code make_probe(struct core *core, const struct event *event, struct
                       .final = offer->final,
                       .lacks_weight = offer->lacks_weight,
                       .promises_goodbye = offer->promises_goodbye,
+                      .hold_until_ms = offer->hold_ms > 0 ? event->now_ms + offer->hold_ms : 0,
                       .digest = make_digest(offer),
                       .partial = offer->partial};
     probe->is_hashed = offer->has_checksum || probe->digest.body_bytes == 0;
@@ -269,8 +270,10 @@ static enum code begin_intake(struct core *core, struct offer_check *check, stru
     struct intake *intake = &check->event->peer->intake;
     const struct part_rules *rules = &push->part->rules;
     must(intake->state == INTAKE_NONE);
+    push->is_unstored = in_place_may_save_store(core, push);
     intake->check = (struct body_check){.reject_non_finite = rules->non_finite == NON_FINITE_REJECT,
-                                        .unrecorded = rules->durability == DURABILITY_MEMORY};
+                                        .unrecorded = rules->durability == DURABILITY_MEMORY ||
+                                                      push->is_unstored};
     if (push->digest.has_checksum) {
         intake->check.xxh3 = XXH3_createState();
         if (intake->check.xxh3 == NULL) {
@@ -566,7 +569,8 @@ static enum code offer_shared_body(struct core *core, struct offer_check *check)
     check->probe->is_lent = may_stay_lent(check->probe);
     if (begin_any_intake(core, check) != CODE_OK)
         return error->code;
-    if (!in_place_join(core, intake, check->event->now_ms))
+    const struct push_offer *offer = check->event->offer;
+    if ((offer->has_hold && offer->hold_ms == 0) || !in_place_join(core, intake))
         staging_wait(core, intake);
     return CODE_OK;
 }

@@ -2,15 +2,22 @@
 #pragma once
 
 #include "core/core.h"
+#include "core/rounds/pushes.h"
 #include "core/state.h"
 
-/* Lets the push wait for staging. */
-void staging_wait(struct core *core, struct intake *intake);
-
-/* Lets all these pushes of the part wait for staging. Empties the list. */
-static inline void staging_wait_all(struct core *core, struct part *part, struct list *pushes)
+/* A repeated push is only compared. An empty one may be the final push that lets others continue.
+ * One that has waited in place can have its staging already. So they overtake all that wait. */
+static inline bool needs_no_staging(const struct push *push)
 {
-    list_move(&part->waiting, pushes);
+    return push->repeats || push->has_arrived || (push->body_bytes == 0 && push->n_terms == 0);
+}
+
+/* Lets the push wait for staging. */
+static inline void staging_wait(struct core *core, struct intake *intake)
+{
+    struct part *part = intake->push->part;
+    list_append(needs_no_staging(intake->push) ? part->waiting.next : &part->waiting,
+                &intake->wait);
     if (list_empty(&part->queued))
         list_append(&core->staging_queue, &part->queued);
 }

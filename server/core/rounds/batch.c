@@ -6,6 +6,7 @@
 #include "core/rounds/node_runs.h"
 #include "core/rounds/part.h"
 #include "core/rounds/pushes.h"
+#include "core/rounds/recording.h"
 #include "core/rounds/results.h"
 #include "core/rounds/round.h"
 #include "core/rounds/sources.h"
@@ -17,7 +18,9 @@ enum {
     SMALL_BYTES_MAX = 4 << 20,   /* see batch.is_small */
     TENSOR_COST_BYTES = 256,     /* the fixed cost of a tensor, as bytes that are read */
     CACHED_BLOCKS = 32,          /* blocks that are folded, measured and checked together */
-    MEASURED_PUSHES = 16,        /* nodes with more contributions a worker give no norms */
+    STORED_TASK_BYTES = 2 << 20, /* sums of one task, if a store writes them during the fold */
+    STORED_TASKS_MAX = 64,
+    MEASURED_PUSHES = 16, /* nodes with more contributions a worker give no norms */
 };
 
 /* -- Running -- */
@@ -322,7 +325,8 @@ static void add_in_place(struct batch *batch, struct push *push)
         struct fold_item *item = &batch->items[batch->nodes[t->node].item];
         size_t at = (size_t)(item->terms.tensors - batch->tensors) + item->terms.count++;
         batch->tensors[at] = in_place_tensor(push, i);
-        batch->sources[at] = (struct tensor_source){push, i};
+        if (!push->has_arrived)
+            batch->sources[at] = (struct tensor_source){push, i};
         item->weight += push->digest.weight;
         batch->places[at] = place;
         batch->bytes += dtype_array_bytes(t->dtype, item->elements);
@@ -437,6 +441,16 @@ static bool ensure_results(struct core *core, struct round *round)
     return round->results != NULL && (!has_residuals || round->residuals != NULL);
 }
 
+/* The threads take tasks in their order. With short ones, the first sums are ready early. */
+static unsigned most_tasks(const struct core *core, const struct part *part,
+                           enum batch_purpose purpose)
+{
+    if (purpose != BATCH_IN_PLACE || !is_recorded(core, part))
+        return core->config.fold_tasks;
+    return (unsigned)most(core->config.fold_tasks,
+                          least(part->grads_bytes / STORED_TASK_BYTES, STORED_TASKS_MAX));
+}
+
 /* Like batch_start(). A batch that has started owns `nodes`. */
 static bool start_with_nodes(struct core *core, struct update *update, struct round *round,
                              enum batch_purpose purpose, struct fold_node *nodes,
@@ -455,7 +469,8 @@ static bool start_with_nodes(struct core *core, struct update *update, struct ro
     if (purpose != BATCH_EARLY && !ensure_results(core, round))
         return false;
     const bool has_sources = purpose == BATCH_IN_PLACE || part_takes_partial_sums(round->part);
-    struct batch *batch = batch_new(items, tensors, core->config.fold_tasks, has_sources);
+    const unsigned tasks_max = most_tasks(core, round->part, purpose);
+    struct batch *batch = batch_new(items, tensors, tasks_max, has_sources);
     if (batch == NULL)
         return false;
     batch->round = round;
@@ -485,7 +500,7 @@ static bool start_with_nodes(struct core *core, struct update *update, struct ro
     if (round->partial_sums == NULL) /* partial sums give no per-worker norms */
         batch->measured_max = (uint64_t)MEASURED_PUSHES * round->traces->n_workers;
     batch->is_small = is_small(batch);
-    cut_into_tasks(batch, batch->is_small ? 1 : core->config.fold_tasks);
+    cut_into_tasks(batch, batch->is_small ? 1 : tasks_max);
     fold_batch(core, update, batch);
     *started = batch;
     return true;
@@ -505,6 +520,17 @@ bool batch_start(struct core *core, struct update *update, struct round *round,
 }
 
 /* -- Finishing -- */
+
+uint64_t batch_ready_bytes(const struct batch *batch)
+{
+    const struct fold_task *task = batch->tasks;
+    while (task->has_ended)
+        task++;
+    const struct node *node = &batch->round->part->tape.nodes[batch->items[task->item].node_id];
+    if (dtype_has_scales(node->dtype)) /* the scales of all blocks come first */
+        return node->offset;
+    return node->offset + task->block * FOLD_BLOCK * dtype_size(node->dtype);
+}
 
 void batch_drop(struct core *core, struct batch *batch)
 {

@@ -38,6 +38,7 @@ struct fold_task {
     size_t item;
     uint64_t block;
     uint64_t blocks;
+    bool has_ended; /* EVENT_FOLDED has come */
 };
 
 /* Where a tensor in shared memory comes from: from a push of an in-place fold, or a lent one. */
@@ -69,6 +70,7 @@ struct batch {
     struct results *before;        /* the residuals of the round before; NULL: none */
     atomic_bool failed;     /* the sums were not stored, or an in-place fold gave a bad sum */
     atomic_bool is_spoiled; /* a lent tensor has changed, so the sums may be wrong */
+    bool is_stored_ahead;   /* the store has got ACTION_STORE_AHEAD */
     unsigned n_tasks;
     unsigned running;
     struct fold_task *tasks;
@@ -78,6 +80,10 @@ struct batch {
  * if memory is exhausted. */
 MUST_USE bool batch_start(struct core *core, struct update *update, struct round *round,
                           enum batch_purpose purpose, struct batch **started);
+
+/* So many bytes at the beginning of the round's sums do not change any more. For BATCH_IN_PLACE,
+ * while a task runs. */
+uint64_t batch_ready_bytes(const struct batch *batch);
 
 /* Frees a batch and ignores its results. */
 void batch_drop(struct core *core, struct batch *batch);

@@ -4,6 +4,8 @@
 
 struct tensor in_place_tensor(const struct push *push, uint32_t i)
 {
+    if (push->has_arrived)
+        return term_tensor(&push->terms[i]);
     return (struct tensor){.data = push->sources->tensors[i].iov_base,
                            .dtype = push->terms[i].dtype,
                            .weight = push->digest.weight};

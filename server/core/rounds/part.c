@@ -153,6 +153,8 @@ enum code part_create(const struct part_spec *spec, struct part **part, struct e
     p->list_bytes += p->rules.world_size * sizeof *p->retired_pushes +
                      part_traced_workers(p) * sizeof *p->pushers + n_seats * sizeof *p->seats;
     p->expects_all = expects_all(p);
+    for (size_t i = 0; i < p->tape.size; i++)
+        p->expects_some |= p->tape.nodes[i].expected > 0;
     *part = p;
     return CODE_OK;
 }

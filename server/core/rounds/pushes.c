@@ -53,7 +53,7 @@ void push_restore_staging(struct core *core, struct push *push, unsigned char *b
 
 bool push_take_staging(struct core *core, struct push *push)
 {
-    if (push->repeats)
+    if (push->repeats || push->granted)
         return true;
     memory_use(&core->memory, push->part, USE_STAGING, push_cost(push));
     push->granted = true;

@@ -33,6 +33,10 @@ struct push {
     struct request_digest digest;
     struct partial_sum partial;     /* all zero if the push is of no assignment */
     struct in_place *in_place;      /* where the push waits or is being folded */
+    uint64_t hold_until_ms;         /* from push_offer.hold_ms; 0: the push is not held */
+    uint64_t arrived_ms;            /* when the push began to wait in place; 0: it has not */
+    bool is_unstored;               /* the store gets no copy while the body arrives */
+    bool has_arrived;               /* the push waits, and its whole body is in its staging */
     _Atomic uint64_t in_place_hash; /* body_hash() of what the in-place fold has read so far */
     struct pinned_sources *sources; /* where to copy the tensors from; NULL: they are the body */
     unsigned char *body;            /* the staging of the tensors */

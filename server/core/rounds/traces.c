@@ -144,7 +144,7 @@ void traces_push(struct traces *traces, struct push *push, uint64_t now_ms)
     if (push->place < TRACED_WORKERS) {
         struct worker_trace *trace = &traces->workers[push->place];
         if (push->final)
-            trace->final_ms = now_ms;
+            trace->final_ms = push->arrived_ms != 0 ? push->arrived_ms : now_ms;
         if (push->n_scalars > 0 && allocate_scalars(trace))
             for (uint32_t i = 0; i < push->n_scalars; i++)
                 add_scalar(trace, &push->scalars[i]);

@@ -91,6 +91,7 @@ void tell_action(struct stage *s, const struct action *action)
     case ACTION_PART_TAKEN:
         tell(s, "log", "<-", "%s", action->part->taken_for);
         break;
+    case ACTION_STORE_AHEAD:  /* no story has large sums */
     case ACTION_LACKS_MEMORY: /* no story lacks memory */
     case ACTION_FETCH:        /* no story has a checkpoint */
         break;
