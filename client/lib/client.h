@@ -30,10 +30,7 @@ struct gf_client {
     uint32_t call_timeout_ms;
     uint32_t connect_timeout_ms; /* a copy of gf_options.connect_timeout_ms */
     size_t pushes_in_flight;     /* number of unfinished pushes, for which gf_flush() waits */
-    /* An operation has begun during a push. It would have to wait behind a push that the server
-     * folds in place, so such pushes no longer use a spare. */
-    bool overlaps_calls;
-    bool is_shut_down; /* gf_shutdown() was called: no operation is submitted any more */
+    bool is_shut_down;           /* gf_shutdown() was called: no operation is submitted any more */
 
     struct list buffers; /* all gf_buffer that are not freed */
     atomic_uint n_buffers;

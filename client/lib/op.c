@@ -82,7 +82,6 @@ static gf_code op_submit(struct gf_op *op, bool background, gf_error *error)
     if (code == GF_OK && op->watcher != NULL)
         code = op->watcher->begin(op, background, error);
     if (code == GF_OK) {
-        client->overlaps_calls |= client->pushes_in_flight > 0;
         atomic_store_explicit(&op->complete, false, memory_order_relaxed);
         op_submit_part(op, op->push);
         op_submit_part(op, op->pull);

@@ -48,6 +48,7 @@ struct push_request {
     gf_buffer **buffers; /* where the tensors lie; borrowed */
     size_t n_buffers;    /* 0: not all tensors lie in buffers */
     void *joined;        /* a copy of the tensors, to which `body` then points */
+    bool is_in_spare;    /* the library has copied the tensors to a buffer */
     gf_push_result result;
     /* The lists and texts above lie behind this structure. */
 };
@@ -60,15 +61,19 @@ static struct push_request *push_of(struct request *request)
 /* -- Sending ----------------------------------------------------------------------------------- */
 
 /* The caller of a paired push waits for the other workers anyway, so the server may hold the push
- * until they come. Half of the time is left for storing it if they do not. */
+ * until they come. Half of the time is left for storing it if they do not. Any other push is
+ * answered at once, unless the program has chosen buffers: then the server waits briefly. */
 static void push_set_hold(const struct push_request *push, Gradfold__V1__Push *message)
 {
     const struct request *request = &push->request;
     struct link *link = request->link;
-    if (!push->options.is_of_program || !push->options.is_paired || !message->final)
+    if (!push->options.is_of_program || !message->final)
+        return;
+    if (!push->options.is_paired && !push->is_in_spare)
         return;
     const uint64_t now_ms = clock_now_ms();
-    const bool may_wait = request->order > link->flushed_order && request->deadline_ms > now_ms;
+    const bool may_wait = push->options.is_paired && request->order > link->flushed_order &&
+                          request->deadline_ms > now_ms;
     const uint64_t ms = may_wait ? (request->deadline_ms - now_ms) / 2 : 0;
     SET(message, hold_ms, ms < UINT32_MAX ? (uint32_t)ms : UINT32_MAX);
     if (may_wait)
@@ -440,6 +445,7 @@ void push_copy_to(struct request *request, gf_buffer *buffer)
     struct push_request *push = push_of(request);
     push_move_body(push, gf_buffer_data(buffer));
     push->buffers[push->n_buffers++] = buffer;
+    push->is_in_spare = true;
     for (size_t i = 0; i < push->tensors.n_nodes; i++)
         push->tensors.buffers[i] = buffer_id(buffer);
 }

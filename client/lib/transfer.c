@@ -33,27 +33,12 @@ static gf_code transfer_identify(gf_client *client, const char *job, const gf_pa
     return code;
 }
 
-/* The server lets a final push in shared memory wait for those of the other workers, to fold them
- * in place. Only a caller that waits for the sums anyway, and for nothing else, has time for that. */
-static bool transfer_may_share(const struct gf_op *op, struct transfer_mode mode)
-{
-    const Gradfold__V1__Push *push = push_message(op->push);
-    if (mode.is_chunk)
-        return false;
-    if (!push->final || !push->has_round || push->has_body_checksum)
-        return true;
-    pthread_mutex_lock(&op->client->lock);
-    const bool is_alone = !op->client->overlaps_calls && op->client->pushes_in_flight == 0;
-    pthread_mutex_unlock(&op->client->lock);
-    return mode.is_paired && is_alone;
-}
-
 /* Copies the tensors to a spare if that is faster than the socket, or else if the caller asks. */
 static gf_code transfer_copy(struct gf_op *op, const gf_push_args *args, struct transfer_mode mode,
                              gf_error *error)
 {
     const uint64_t bytes = push_bytes_to_share(op->push);
-    if (bytes >= SHARED_BYTES_MIN && transfer_may_share(op, mode))
+    if (bytes >= SHARED_BYTES_MIN && !mode.is_chunk)
         op->spare = spare_take(op->client, bytes, client_timeout_ms(op->client, args->timeout_ms),
                                !mode.background);
     if (op->spare != NULL)

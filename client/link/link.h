@@ -144,7 +144,7 @@ struct link {
     /* Requests. */
     /* requests to send, in the order of submission; only the first can be SENDING */
     struct list queue;
-    struct list awaiting;     /* sent requests without an answer, in the order of sending */
+    struct list awaiting; /* sent requests without an answer, in the order of sending */
     /* requests that are not done, in the order of submission */
     struct list open_pulls, open_others;
     struct key_tree requests; /* by their ids, from their submission to their end */
