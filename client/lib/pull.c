@@ -270,13 +270,21 @@ static void pull_copy(struct pull_request *pull, const struct mapping *segment,
     uint64_t total_bytes = 0;
     for (size_t i = 0; i < pull->n; i++)
         total_bytes += pull->gradients[i].bytes;
-    for (size_t i = 0; i < pull->n; i++) {
-        const gf_gradient *to = &pull->gradients[i];
+    for (size_t i = 0; i < pull->n;) {
+        uint8_t *to = pull->gradients[i].data;
         const uint8_t *from = sum_in(segment, sums, i);
-        if (to->bytes > 0 && from != NULL)
-            bulk_copy(to->data, from, to->bytes, total_bytes);
-        else if (to->bytes > 0)
-            memset(to->data, 0, to->bytes);
+        uint64_t bytes = pull->gradients[i++].bytes;
+        if (bytes == 0)
+            continue;
+        if (from == NULL) {
+            memset(to, 0, bytes);
+            continue;
+        }
+        /* Sums that are neighbors on both sides are copied at once. */
+        while (i < pull->n && pull->gradients[i].data == to + bytes &&
+               sum_in(segment, sums, i) == from + bytes)
+            bytes += pull->gradients[i++].bytes;
+        bulk_copy(to, from, bytes, total_bytes);
     }
 }
 

@@ -193,6 +193,18 @@ def test_an_asynchronous_push_keeps_no_array_of_the_program(running, client, nam
     assert (client.pull(job, 0)["a"] == 1).all()
 
 
+def test_neighboring_sums_reach_their_own_rows_and_nothing_else(sharing, name):
+    values = np.arange(600 * 128, dtype="f4").reshape(600, 128)
+    job = sharing.create_job(name, {f"t{i}": row for i, row in enumerate(values)}, 1)
+    pushed = [i for i in range(600) if i % 7]
+    pulled = [i for i in range(600) if i % 11]
+    sharing.push(job, 0, 0, 0, {i: values[i] for i in pushed}, final=True)
+    into, expected = np.full_like(values, -1), np.full_like(values, -1)
+    sharing.pull(job, 0, {i: into[i] for i in pulled})
+    expected[pulled] = [values[i] if i % 7 else 0 * values[i] for i in pulled]
+    assert np.array_equal(into, expected)
+
+
 def test_a_worker_without_a_free_descriptor_uses_its_socket(running, name):
     program = f"""
 import contextlib, os, resource, gradfold, numpy
