@@ -2,6 +2,8 @@
 """A repeated call runs no Python code for each tensor, and still notices each tensor's changes."""
 
 import collections
+import dataclasses
+import functools
 import random
 import sys
 
@@ -31,14 +33,23 @@ def lines_run_by(function, *arguments):
     return len(events)
 
 
+@functools.cache
 def maker_of(kind):
     """Returns a function that makes a leaf of this kind from an array of small integers."""
     library, dtype = kind.split()
     if library == "numpy":
         dtype = pytest.importorskip("ml_dtypes").bfloat16 if dtype == "bfloat16" else dtype
         return lambda array: array.astype(dtype)
+    if library == "subarray":
+        subarray = type("Subarray", (np.ndarray,), {})
+        return lambda array: array.astype(dtype).view(subarray)
+    if library == "jax":
+        jax = pytest.importorskip("jax")
+        return lambda array: jax.numpy.asarray(array, dtype)
     torch = pytest.importorskip("torch")
     wrap = torch.nn.Parameter if library == "parameter" else torch.clone
+    if library == "subparameter":
+        wrap = type("Subparameter", (torch.nn.Parameter,), {})
     return lambda array: wrap(torch.tensor(array).to(getattr(torch, dtype)))
 
 
@@ -72,13 +83,23 @@ def asynchronously(client, job, round, tree, into):
     return client.push_pull_async(job, round, 0, 0, collections.OrderedDict(tree)).wait()[1]
 
 
+def as_a_view(client, job, round, tree, into):
+    client.push(job, round, 0, 0, tree, final=True)
+    with client.pull_view(job, round) as sums:
+        return dataclasses.replace(sums, arrays=dict(sums.arrays))
+
+
 KINDS = ["numpy float32", "numpy float16, numpy int64", "numpy bfloat16"]
 KINDS += ["torch float32", "parameter bfloat16", "torch int32, numpy float64, torch bfloat16"]
+KINDS += ["subarray float32", "subparameter float32", "jax float32", "jax int32, jax float16"]
 
 
-@pytest.mark.parametrize("call", [together, in_place, separately, asynchronously])
+@pytest.mark.parametrize("call", [together, in_place, separately, asynchronously, as_a_view])
 @pytest.mark.parametrize("kinds", KINDS)
 def test_a_repeated_call_runs_no_python_for_each_tensor(client, name, kinds, call):
+    if "jax" in kinds and call is in_place:
+        pytest.skip("arrays of JAX are immutable")
+
     def lines_with(n):
         into, sums, counts = tree_of(kinds, n, 0), [], []
         job = client.create_job(f"{name}-{n}", into, 1)
@@ -90,7 +111,29 @@ def test_a_repeated_call_runs_no_python_for_each_tensor(client, name, kinds, cal
             assert_same(sums.pop().arrays, tree)
         return min(counts)
 
-    assert lines_with(430) - lines_with(30) < 200
+    assert lines_with(430) - lines_with(40) < 200
+
+
+@pytest.mark.parametrize("kinds", [*KINDS, "jax bfloat16"])
+@pytest.mark.parametrize("call", [together, asynchronously, as_a_view])
+def test_many_tiny_tensors_keep_their_values_and_types(client, name, kinds, call):
+    makers = [maker_of(kind) for kind in kinds.split(", ")]
+    shapes = [(3, 2), (), (0,), (7,), (2, 2)] * 20
+
+    def tiny_tree(round):
+        generator = np.random.default_rng(round)
+        arrays = [np.asarray(generator.integers(100, size=shape)) for shape in shapes]
+        return {f"t{i}": makers[i % len(makers)](array) for i, array in enumerate(arrays)}
+
+    job = client.create_job(name, tiny_tree(0), 1)
+    for round in range(4):
+        tree = tiny_tree(round)
+        if round == 3:
+            tree["t4"] = tree["t4"].T
+        sums = call(client, job, round, tree, None).arrays
+        assert_same(sums, tree)
+        if "sub" not in kinds and "parameter" not in kinds:
+            assert list(map(type, sums.values())) == list(map(type, tree.values()))
 
 
 def test_a_push_of_one_tensor_runs_no_python_for_the_other_nodes(client, name):

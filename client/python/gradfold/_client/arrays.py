@@ -4,7 +4,7 @@ import itertools
 import math
 import numbers
 import operator
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from decimal import Decimal
 from fractions import Fraction
 from typing import Any, NamedTuple
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gradfold._client import leaves
+from gradfold._client import bulk, leaves
 from gradfold._client.dtypes import DTYPES, NAME_OF_NUMPY, NUMPY, QUANTIZED
 from gradfold._client.ffi import NO_TIMEOUT, Struct
 from gradfold._client.guard import Owned
@@ -164,16 +164,7 @@ class Lent:
     The array and all its slices keep this object, and with it the owner of the memory.
     """
 
-    def __init__(
-        self, owner: Owned, address: int, shape: tuple[int, ...], typestr: str, readonly: bool
-    ):
-        self.owner = owner
-        self.__array_interface__ = {
-            "version": 3,
-            "data": (address, readonly),
-            "shape": shape,
-            "typestr": typestr,
-        }
+    __slots__ = "__array_interface__", "owner"
 
 
 def are_lent(leaves: Sequence[Any]) -> bool:
@@ -188,12 +179,28 @@ def _are_lent(leaves: Sequence[Any]) -> bool:
     return all(map(isinstance, owners, itertools.repeat(Lent)))
 
 
-def lent_array(
-    owner: Owned, address: int, shape: tuple[int, ...], dtype: str, readonly: bool
-) -> Array:
-    """An array in memory of the library."""
-    if dtype in QUANTIZED:
-        bytes_ = (Quantized.bytes_of(shape, dtype),)
-        memory = np.asarray(Lent(owner, address, bytes_, "|u1", readonly))
-        return Quantized(shape, memory, dtype)
-    return np.asarray(Lent(owner, address, shape, _TYPESTRS[dtype], readonly))
+class Lender:
+    """Makes arrays of some shapes and dtypes in memory of the library."""
+
+    def __init__(self, kinds: Sequence[tuple[tuple[int, ...], str]]):
+        self._quantized = {i: kind for i, kind in enumerate(kinds) if kind[1] in QUANTIZED}
+        self._interfaces = [
+            {"version": 3, "shape": (bytes_of(shape, dtype),), "typestr": "|u1"}
+            if dtype in QUANTIZED
+            else {"version": 3, "shape": shape, "typestr": _TYPESTRS[dtype]}
+            for shape, dtype in kinds
+        ]
+
+    def lend(self, owner: Owned, addresses: Iterable[int], readonly: bool) -> list[Array]:
+        repeat = itertools.repeat
+        interfaces = list(map(dict.copy, self._interfaces))
+        bulk.run(
+            map(operator.setitem, interfaces, repeat("data"), zip(addresses, repeat(readonly)))
+        )
+        memories = list(map(object.__new__, repeat(Lent, len(interfaces))))
+        bulk.run(map(setattr, memories, repeat("owner"), repeat(owner)))
+        bulk.run(map(setattr, memories, repeat("__array_interface__"), interfaces))
+        lent: list[Any] = list(map(np.asarray, memories))
+        for index, (shape, dtype) in self._quantized.items():
+            lent[index] = Quantized(shape, lent[index], dtype)
+        return lent

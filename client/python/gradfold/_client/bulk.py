@@ -5,13 +5,16 @@ import itertools
 from collections.abc import Hashable, Iterable, Sequence
 from typing import Any, Generic, TypeVar
 
+import numpy as np
+from numpy.typing import NDArray
+
 from gradfold._client.ffi import ffi
 
 Key = TypeVar("Key", bound=Hashable)
 
 _BYTES = ffi.typeof("char[]")
 _POINTERS = ffi.typeof("void *[]")
-_ADDRESSES = ffi.typeof("uintptr_t[]")
+_NONE = memoryview(b"").cast("P")
 _BUFFERS_AT_ONCE = 256  # 700 new objects that are alive at once start the garbage collector
 
 
@@ -25,9 +28,9 @@ def replace(items: list[Any], selected: Iterable[bool], new_items: Iterable[Any]
     run(map(items.__setitem__, itertools.compress(itertools.count(), selected), new_items))
 
 
-def packed(addresses: Sequence[int]) -> memoryview:
+def packed(addresses: Sequence[int] | NDArray[np.uintp]) -> memoryview:
     """Returns addresses as a C array."""
-    return memoryview(ffi.buffer(ffi.new(_ADDRESSES, addresses))).cast("P")
+    return np.asarray(addresses, np.uintp).data.cast("B").cast("P") if len(addresses) else _NONE
 
 
 def addresses_of(arrays: Sequence[Any], are_written: bool = False) -> memoryview:

@@ -38,7 +38,7 @@ class Guard:
         return self._getpid() != self._pid
 
     def check_fork(self) -> None:
-        if self.forked:
+        if self._getpid() != self._pid:
             raise RuntimeError("cannot use a gradfold client after fork(): connect in the child")
 
     def acquire(self) -> CData:

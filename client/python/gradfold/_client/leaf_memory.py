@@ -1,20 +1,27 @@
 """Finds the memory of leaves that are like those of an earlier call, which has checked them.
 
-For plain arrays of NumPy and plain tensors of PyTorch on the CPU, no Python code runs for each
-leaf. This module refuses nothing: if a leaf is unusual, its caller checks all leaves again.
+For arrays of NumPy and JAX, and tensors of PyTorch on the CPU, no Python code runs for each leaf.
+This module refuses nothing: if a leaf is unusual, its caller checks all leaves again.
 """
 
+import abc
 import enum
+import functools
+import inspect
 import itertools
 import operator
 import sys
 from collections.abc import Callable, Container, Sequence
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from gradfold._client import arrays, bulk
 
+_JOINED_BYTES_MAX = 1024  # on average. A copy of such an array costs less than its address
+_JOINED_COUNT_MIN = 16
 _shape_of = operator.attrgetter("shape")
 _dtype_of = operator.attrgetter("dtype")
 _is_on_cpu = operator.attrgetter("is_cpu")
@@ -27,7 +34,8 @@ class Use(enum.Enum):
     WRITE = enum.auto()
 
 
-class Memory(NamedTuple):
+@dataclass(slots=True)
+class Memory:
     """The address of each leaf as a C array, and the objects that keep these addresses valid."""
 
     addresses: memoryview
@@ -40,14 +48,64 @@ def of_arrays(contiguous: Sequence[arrays.Array]) -> Memory:
     return Memory(bulk.addresses_of(owners), owners)
 
 
-def _of_numpy(leaves: Sequence[Any], use: Use) -> Memory | None:
-    try:
-        return Memory(bulk.addresses_of(leaves, use is Use.WRITE), leaves)
-    except ValueError:
-        if use is Use.WRITE:
+def _joined_offsets(leaves: Sequence[Any]) -> NDArray[np.uintp] | None:
+    """Returns the place of each array in a copy of all, or None if that copy would not pay."""
+    sizes = [leaf.nbytes for leaf in leaves]
+    if len(sizes) < _JOINED_COUNT_MIN or sum(sizes) > _JOINED_BYTES_MAX * len(sizes):
+        return None
+    return np.cumsum([0, *sizes[:-1]], dtype=np.uintp)
+
+
+class _Finder(abc.ABC):
+    """Finds the memory of leaves of one library, which have the types of the given ones."""
+
+    dtype_of: Callable[[Any], object] = _dtype_of
+    shape_of: Callable[[Any], object] = _shape_of
+
+    def __init__(self, leaves: Sequence[Any]):
+        self._dtypes = list(map(self.dtype_of, leaves))
+        self._shapes = list(map(self.shape_of, leaves))
+
+    def find(self, leaves: Sequence[Any], use: Use) -> Memory | None:
+        """Keeps no shape for each leaf, because many would start the garbage collector."""
+        try:
+            if list(map(self.dtype_of, leaves)) != self._dtypes:
+                return None
+            if not all(map(operator.eq, map(self.shape_of, leaves), self._shapes)):
+                return None
+            return self._memory_of(leaves, use)
+        except RuntimeError:  # a tensor has no plain memory, for example because it is sparse
             return None
-    leaves = list(map(np.ascontiguousarray, leaves))
-    return Memory(bulk.addresses_of(leaves), leaves)
+
+    @abc.abstractmethod
+    def _memory_of(self, leaves: Sequence[Any], use: Use) -> Memory | None:
+        """Takes leaves of the known dtypes and shapes."""
+
+
+class _OfNumpy(_Finder):
+    def __init__(self, leaves: Sequence[Any]):
+        super().__init__(leaves)
+        self._offsets = _joined_offsets(leaves)
+
+    def _memory_of(self, leaves: Sequence[Any], use: Use) -> Memory | None:
+        is_written = use is Use.WRITE
+        try:
+            if self._offsets is None or is_written or arrays.are_lent(leaves):
+                return Memory(bulk.addresses_of(leaves, is_written), leaves)
+            joined = b"".join(leaves)
+        except (ValueError, TypeError):  # an array is strided or read-only
+            return None if is_written else of_arrays(list(map(np.ascontiguousarray, leaves)))
+        return Memory(bulk.packed(self._offsets + bulk.addresses_of([joined])[0]), joined)
+
+
+class _OfJax(_OfNumpy):
+    """JAX's own `dtype` and `shape` are written in Python."""
+
+    dtype_of = operator.attrgetter("aval.dtype", "aval.weak_type")
+    shape_of = operator.attrgetter("aval.shape")
+
+    def _memory_of(self, leaves: Sequence[Any], use: Use) -> Memory | None:
+        return super()._memory_of(list(map(np.asarray, leaves)), use)
 
 
 def _forbid_resizing(storages: list[Any]) -> None:
@@ -58,37 +116,52 @@ def _forbid_resizing(storages: list[Any]) -> None:
     bulk.run(map(torch.Tensor.numpy, map(as_bytes.set_, resizable)))
 
 
-def _of_torch(leaves: Sequence[Any], use: Use) -> Memory | None:
-    tensor = sys.modules["torch"].Tensor
-    if not all(map(_is_on_cpu, leaves)) or any(map(tensor.is_neg, leaves)):
-        return None
-    if not all(map(tensor.is_contiguous, leaves)):
+class _OfTorch(_Finder):
+    def _memory_of(self, leaves: Sequence[Any], use: Use) -> Memory | None:
+        tensor = sys.modules["torch"].Tensor
+        if not all(map(_is_on_cpu, leaves)) or any(map(tensor.is_neg, leaves)):
+            return None
+        if not all(map(tensor.is_contiguous, leaves)):
+            if use is Use.WRITE:
+                return None
+            leaves = list(map(tensor.contiguous, map(tensor.detach, leaves)))
+        addresses = list(map(tensor.data_ptr, leaves))
+        if not all(addresses):
+            without_memory = itertools.compress(leaves, map(operator.not_, addresses))
+            if any(map(tensor.numel, without_memory)):
+                return None
+        # An assignment to `tensor.data` would free memory that only the tensor keeps.
+        storages = list(map(tensor.untyped_storage, leaves))
         if use is Use.WRITE:
-            return None
-        leaves = list(map(tensor.contiguous, map(tensor.detach, leaves)))
-    addresses = list(map(tensor.data_ptr, leaves))
-    if not all(addresses):
-        without_memory = itertools.compress(leaves, map(operator.not_, addresses))
-        if any(map(tensor.numel, without_memory)):
-            return None
-    # An assignment to `tensor.data` would free memory that only the tensor keeps.
-    storages = list(map(tensor.untyped_storage, leaves))
-    if use is Use.WRITE:
-        _forbid_resizing(storages)
-    return Memory(bulk.packed(addresses), storages)
+            _forbid_resizing(storages)
+        return Memory(bulk.packed(addresses), storages)
 
 
-_Finder = Callable[[Sequence[Any], Use], Memory | None]
+# A subclass that replaces one of these may have a value that is not its memory.
+_OF_NDARRAY = "shape dtype nbytes base __buffer__".split()
+_OF_TENSOR = "shape dtype is_cpu detach cpu numpy __torch_function__ __torch_dispatch__".split()
 
 
-def _finder_for(leaf_type: type) -> _Finder | None:
-    """Returns None for subclasses, such as masked arrays, whose memory may not be their value."""
-    if leaf_type is np.ndarray:
-        return _of_numpy
-    torch = sys.modules.get("torch")
-    if torch is not None and leaf_type in (torch.Tensor, torch.nn.Parameter):
-        return _of_torch
-    return None
+def _inherits(leaf_type: type, base: type, names: Sequence[str]) -> bool:
+    return issubclass(leaf_type, base) and all(
+        inspect.getattr_static(leaf_type, name, None) is inspect.getattr_static(base, name, None)
+        for name in names
+    )
+
+
+@functools.lru_cache(maxsize=64)
+def _finder_for(leaf_type: type) -> type[_Finder] | None:
+    torch, jax, masked = map(sys.modules.get, ("torch", "jax", "numpy.ma"))
+    if masked is not None and issubclass(leaf_type, masked.MaskedArray):
+        return None
+    if _inherits(leaf_type, np.ndarray, _OF_NDARRAY):
+        return _OfNumpy
+    if jax is not None and issubclass(leaf_type, jax.Array):
+        return _OfJax
+    if torch is None:
+        return None
+    base = torch.nn.Parameter if issubclass(leaf_type, torch.nn.Parameter) else torch.Tensor
+    return _OfTorch if _inherits(leaf_type, base, _OF_TENSOR) else None
 
 
 class KnownLeaves:
@@ -100,16 +173,15 @@ class KnownLeaves:
 
     def __init__(self, leaves: list[Any], converted: Container[int] = ()):
         self._types = list(map(type, leaves))
-        finders = {leaf_type: _finder_for(leaf_type) for leaf_type in set(self._types)}
         self._groups = bulk.Groups(
-            None if place in converted else finders[leaf_type]
+            None if place in converted else _finder_for(leaf_type)
             for place, leaf_type in enumerate(self._types)
         )
-        self._kinds = {
-            finder: (list(map(_dtype_of, members)), list(map(_shape_of, members)))
+        self._finders = [
+            None if finder is None else finder(members)
             for finder, members in zip(self._groups.places, self._groups.split(leaves))
-            if finder is not None
-        }
+        ]
+        self._only_finder = self._finders[0] if len(self._finders) == 1 else None
 
     def find(
         self, leaves: list[Any], use: Use, find_others: Callable[[list[int]], Memory | None]
@@ -121,11 +193,13 @@ class KnownLeaves:
         """
         if list(map(type, leaves)) != self._types:
             return None
+        if self._only_finder is not None:
+            return self._only_finder.find(leaves, use)
         memories = []
-        for (finder, places), members in zip(
-            self._groups.places.items(), self._groups.split(leaves)
+        for finder, places, members in zip(
+            self._finders, self._groups.places.values(), self._groups.split(leaves)
         ):
-            memory = find_others(places) if finder is None else self._find(finder, members, use)
+            memory = find_others(places) if finder is None else finder.find(members, use)
             if memory is None:
                 return None
             memories.append(memory)
@@ -133,15 +207,3 @@ class KnownLeaves:
             return memories[0]
         addresses = self._groups.join([memory.addresses for memory in memories])
         return Memory(bulk.packed(addresses), memories)
-
-    def _find(self, finder: _Finder, leaves: Sequence[Any], use: Use) -> Memory | None:
-        """Keeps no shape for each leaf, because many would start the garbage collector."""
-        dtypes, shapes = self._kinds[finder]
-        try:
-            if list(map(_dtype_of, leaves)) != dtypes:
-                return None
-            if not all(map(operator.eq, map(_shape_of, leaves), shapes)):
-                return None
-            return finder(leaves, use)
-        except RuntimeError:  # a tensor has no plain memory, for example because it is sparse
-            return None

@@ -15,7 +15,7 @@ import itertools
 import math
 import operator
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -30,6 +30,7 @@ _PARTS_MAX = 8  # that have spare memory
 _SPARE = "spare"  # the only key of a node's spare place
 _NO_MEMORY = np.empty(0, np.uint8)
 _ARRAY_TYPE: Any = type(ctypes.Array)
+_arguments_of = operator.attrgetter("args")
 _NEW_ARRAY: Any = np.ndarray
 
 
@@ -44,32 +45,46 @@ class _Memory(weakref.ref[Any]):
     owner: NDArray[np.uint8]
 
 
-class Spares(collections.defaultdict[int, dict[str, _Memory]]):
-    """For each node id of a job's part, a place for the memory of one dropped sum.
+def _new_store() -> "functools.partial[None]":
+    return functools.partial(operator.setitem, {}, _SPARE)
 
-    A pull pops the memory, and a lease stores it. Both are atomic, so threads need no lock.
+
+class Spares(collections.defaultdict[int, "functools.partial[None]"]):
+    """For each node id of a job's part, a function that stores the memory of one dropped sum.
+
+    The first argument of the function is the node's spare place. A pull pops the memory from it,
+    and a lease stores it. Both are atomic, so threads need no lock.
     """
 
     def __init__(self) -> None:
-        super().__init__(dict)
+        super().__init__(_new_store)
+
+
+@functools.lru_cache(maxsize=1024)
+def _lease_type(size: int) -> Any:
+    """A lease has no dict, because many containers would start the garbage collector."""
+    fields = {"_type_": ctypes.c_ubyte, "_length_": size, "__slots__": ("memory", "__weakref__")}
+    return _ARRAY_TYPE("Lease", (ctypes.Array,), fields)
 
 
 def _leases(
-    places: list[dict[str, _Memory]], sizes: list[int], bytes_types: list[Any]
-) -> list[Any]:
-    """Returns a buffer for each place, which NumPy keeps alive for an array and all its views."""
+    stores: list[Any], sizes: list[int], lease_types: list[Any]
+) -> tuple[list[Any], memoryview]:
+    """Returns buffers, which NumPy keeps alive for an array and its views, and their addresses."""
     repeat = itertools.repeat
+    places = map(operator.itemgetter(0), map(_arguments_of, stores))
     spares = map(dict.pop, places, repeat(_SPARE), repeat(None))
     owners = list(map(getattr, spares, repeat("owner"), repeat(_NO_MEMORY)))
-    # A job that was deleted and created again can have other nodes.
-    is_new = list(map(operator.ne, map(len, owners), sizes))
-    bulk.replace(owners, is_new, map(np.empty, itertools.compress(sizes, is_new), repeat(np.uint8)))
-    leases = list(map(_ARRAY_TYPE.from_buffer, bytes_types, owners))
-    stores = map(functools.partial, repeat(operator.setitem), places, repeat(_SPARE))
+    if list(map(len, owners)) != sizes:  # a job that was created again can have other nodes
+        is_new = list(map(operator.ne, map(len, owners), sizes))
+        new_owners = map(np.empty, itertools.compress(sizes, is_new), repeat(np.uint8))
+        bulk.replace(owners, is_new, new_owners)
+    addresses = bulk.addresses_of(owners)
+    leases = list(map(_ARRAY_TYPE.from_address, lease_types, addresses))
     memories = list(map(_Memory, leases, stores))
     bulk.run(map(setattr, memories, repeat("owner"), owners))
     bulk.run(map(setattr, leases, repeat("memory"), memories))
-    return leases
+    return leases, addresses
 
 
 class SparesOfClient:
@@ -94,7 +109,8 @@ class SparesOfClient:
                 self._of_part.pop(part, None)
 
 
-_Sums = tuple[Sequence[NDArray[Any]], Sequence[int]]  # arrays, and their addresses
+SparesGetter = Callable[[], Spares]  # is called only for large sums
+_Sums = tuple[Sequence[NDArray[Any]], memoryview]  # arrays, and their addresses as a C array
 
 
 class _Singles:
@@ -104,9 +120,9 @@ class _Singles:
         self._shapes = [node.shape for node in nodes]
         self._dtypes = [NUMPY[node.dtype] for node in nodes]
 
-    def make(self, spares: Spares) -> _Sums:
+    def make(self, spares: SparesGetter) -> _Sums:
         sums = list(map(np.empty, self._shapes, self._dtypes))
-        return sums, bulk.addresses_of(sums).tolist()
+        return sums, bulk.addresses_of(sums)
 
 
 class _Leased:
@@ -117,12 +133,12 @@ class _Leased:
         self._shapes = [node.shape for node in nodes]
         self._dtypes = [NUMPY[node.dtype] for node in nodes]
         self._sizes = list(map(_bytes_of, nodes))
-        self._bytes_types = [ctypes.c_ubyte * size for size in self._sizes]
+        self._lease_types = list(map(_lease_type, self._sizes))
 
-    def make(self, spares: Spares) -> _Sums:
-        leases = _leases(list(map(spares.__getitem__, self._ids)), self._sizes, self._bytes_types)
-        sums = list(map(_NEW_ARRAY, self._shapes, self._dtypes, leases))
-        return sums, list(map(ctypes.addressof, leases))
+    def make(self, spares: SparesGetter) -> _Sums:
+        stores = list(map(spares().__getitem__, self._ids))
+        leases, addresses = _leases(stores, self._sizes, self._lease_types)
+        return list(map(_NEW_ARRAY, self._shapes, self._dtypes, leases)), addresses
 
 
 class _Rows:
@@ -131,8 +147,8 @@ class _Rows:
     def __init__(self, nodes: Sequence[Node]):
         self._shapes: list[tuple[int, ...]] = []
         self._dtypes: list[Any] = []
-        self._row_bytes: list[int] = []
-        self._block_bytes: list[int] = []
+        self._rows: list[int] = []  # of each block
+        offsets: list[int] = []  # of each row in its block
         for (shape, dtype), group in itertools.groupby(nodes, _kind_of):
             alike = list(group)
             row_bytes = _bytes_of(alike[0])
@@ -141,15 +157,14 @@ class _Rows:
                 rows = min(rows_max, len(alike) - first)
                 self._shapes.append((rows, *shape))
                 self._dtypes.append(NUMPY[dtype])
-                self._row_bytes.append(row_bytes)
-                self._block_bytes.append(rows * row_bytes)
+                self._rows.append(rows)
+                offsets += range(0, rows * row_bytes, row_bytes)
+        self._offsets = np.array(offsets, np.uintp)
 
-    def make(self, spares: Spares) -> _Sums:
+    def make(self, spares: SparesGetter) -> _Sums:
         blocks = list(map(np.empty, self._shapes, self._dtypes))
-        firsts = bulk.addresses_of(blocks)
-        ends = map(operator.add, firsts, self._block_bytes)
-        addresses = itertools.chain.from_iterable(map(range, firsts, ends, self._row_bytes))
-        return list(itertools.chain.from_iterable(blocks)), list(addresses)
+        addresses = np.frombuffer(bulk.addresses_of(blocks), np.uintp).repeat(self._rows)
+        return list(itertools.chain.from_iterable(blocks)), bulk.packed(addresses + self._offsets)
 
 
 def _kind_of(node: Node) -> tuple[tuple[int, ...], str]:
@@ -181,19 +196,17 @@ class SumMaker:
         if rows:
             self._makers.append(_Rows([nodes[i] for i in rows]))
         made_order = large + single + rows
-        self._in_order = None
-        if made_order != sorted(made_order):
-            indices = sorted(range(len(made_order)), key=made_order.__getitem__)
-            self._in_order = operator.itemgetter(*indices)
+        indices = sorted(range(len(made_order)), key=made_order.__getitem__)
+        self._in_order = operator.itemgetter(*indices) if indices != sorted(indices) else None
+        self._indices = np.array(indices, np.intp)
 
-    def make(self, spares: Spares) -> _Sums:
+    def make(self, spares: SparesGetter) -> _Sums:
         """Returns the arrays in the order of the nodes, and their addresses."""
-        sums: list[NDArray[Any]] = []
-        addresses: list[int] = []
-        for maker in self._makers:
-            new_sums, new_addresses = maker.make(spares)
-            sums += new_sums
-            addresses += new_addresses
+        if len(self._makers) == 1 and self._in_order is None:
+            return self._makers[0].make(spares)
+        made = [maker.make(spares) for maker in self._makers]
+        sums = list(itertools.chain.from_iterable(group for group, _ in made))
+        addresses = np.frombuffer(b"".join(group for _, group in made), np.uintp)
         if self._in_order is None:
-            return sums, addresses
-        return self._in_order(sums), self._in_order(addresses)
+            return sums, bulk.packed(addresses)
+        return self._in_order(sums), bulk.packed(addresses[self._indices])

@@ -4,6 +4,7 @@ Before the first push, the array or the bfloat16 that `create_job()` got decides
 a sum is a NumPy array.
 """
 
+import functools
 import itertools
 import sys
 from collections.abc import Mapping, Sequence
@@ -21,6 +22,8 @@ from gradfold._client.leaves import LeafType
 Libraries = Mapping[int, str]  # the `LeafType.library` for the id of a node
 
 _NUMPY_OR_PYTHON = ("numpy", "scalar", "number")
+_JAX_BATCH_MIN = 16  # fewer sums do not repay a compilation
+_JAX_BATCH_MAX = 512  # keeps the time of a compilation linear in the sums
 
 
 def decides_type(leaf_type: LeafType, node: Node) -> bool:
@@ -71,26 +74,44 @@ class Converter:
         self.libraries = libraries
         self._groups = bulk.Groups(zip(libraries, (node.dtype for node in nodes)))
         self._nodes = self._groups.split(nodes)
+        self._is_repeated = False
 
     def convert(self, sums: Sequence[Array]) -> Sequence[Any]:
         """Takes sums that are either all writable or all read-only."""
         groups = zip(self._groups.places, self._groups.split(sums), self._nodes)
-        return self._groups.join(
-            [_convert_alike(alike, nodes, *kind) for kind, alike, nodes in groups]
-        )
+        converted = [
+            _convert_alike(alike, nodes, *kind, self._is_repeated) for kind, alike, nodes in groups
+        ]
+        self._is_repeated = True
+        return self._groups.join(converted)
+
+
+@functools.cache
+def _jax_identity() -> Any:
+    return sys.modules["jax"].jit(lambda arrays: arrays)
+
+
+def _to_jax(sums: Sequence[NDArray[Any]]) -> list[Any]:
+    """Only a compiled function takes many arrays without Python code for each."""
+    batches = (list(sums[i : i + _JAX_BATCH_MAX]) for i in range(0, len(sums), _JAX_BATCH_MAX))
+    return list(itertools.chain.from_iterable(map(_jax_identity(), batches)))
 
 
 def _convert_alike(
-    sums: Sequence[Any], nodes: Sequence[Node], library: str | None, dtype: str
+    sums: Sequence[Any], nodes: Sequence[Node], library: str | None, dtype: str, is_repeated: bool
 ) -> Sequence[Any]:
-    """For NumPy and PyTorch, no Python code runs for each sum."""
+    """For NumPy and PyTorch, and for JAX from the second call, no Python code runs for each sum."""
     if library is None or dtype in QUANTIZED:
         return sums
-    if library == "numpy":
-        numpy_dtype = _convert(sums[0], nodes[0], library).dtype
-        return list(map(np.ndarray.view, sums, itertools.repeat(numpy_dtype)))
-    if library != "torch" or not sums[0].flags.writeable:
+    is_worth_compiling = is_repeated and len(sums) >= _JAX_BATCH_MIN
+    if library == "numpy" or (library == "jax" and is_worth_compiling):
+        numpy_dtype = _convert(sums[0], nodes[0], "numpy").dtype
+        sums = list(map(np.ndarray.view, sums, itertools.repeat(numpy_dtype)))
+        return _to_jax(sums) if library == "jax" and leaves.jax_has(numpy_dtype) else sums
+    if library != "torch":
         return list(map(_convert, sums, nodes, itertools.repeat(library)))
+    if not sums[0].flags.writeable:  # PyTorch has no read-only tensors
+        sums = list(map(np.ndarray.copy, sums))
     torch = sys.modules["torch"]
     if dtype != "bf16":
         return list(map(torch.from_numpy, sums))

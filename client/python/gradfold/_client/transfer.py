@@ -11,23 +11,23 @@ import collections
 import functools
 import itertools
 import operator
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from gradfold import errors
-from gradfold._client import arrays, bulk, leaf_memory, sum_types, trees
+from gradfold._client import arrays, leaf_memory, sum_types, trees
 from gradfold._client.arrays import Array, JobAndPart, milliseconds, unsigned
 from gradfold._client.dtypes import QUANTIZED
-from gradfold._client.ffi import CODES, ROUND_STATES, CData, Struct, address_of, ffi, lib, to_str
+from gradfold._client.ffi import CODES, ROUND_STATES, CData, Struct, ffi, lib, to_str
 from gradfold._client.guard import Guard, Owned
 from gradfold._client.job import Job, Node
 from gradfold._client.leaf_memory import KnownLeaves, Memory, Use
 from gradfold._client.leaves import LeafType, any_to_numpy, are_arrays, is_instance, refuse_masked
 from gradfold._client.quantization import Quantized
-from gradfold._client.sum_memory import Spares, SumMaker
+from gradfold._client.sum_memory import SparesGetter, SumMaker
 from gradfold._client.sum_types import Converter, Libraries
 from gradfold._client.trees import Structure, Tree
 
@@ -39,8 +39,6 @@ _CACHED_LEAVES_MAX = 2**16  # the number of leaves in all cached layouts of a cl
 _KEY_TYPES = (str, int, np.integer)
 _POINTER_BYTES = ffi.sizeof("void *")
 _COUNT_BYTES = ffi.sizeof("uint32_t")
-_PUSH_ARGS_BYTES = ffi.sizeof("gf_push_args")
-_PULL_ARGS_BYTES = ffi.sizeof("gf_pull_args")
 
 
 @dataclass(frozen=True)
@@ -156,21 +154,18 @@ class _Table:
     """
 
     def __init__(self, entries: CData):
-        self.entries = entries
         self._type = ffi.typeof(entries)
-        self._bytes = ffi.sizeof(entries)
+        self._bytes = bytes(ffi.buffer(entries))
         self._addresses = _field_slice(self._type.item, "data", _POINTER_BYTES)
 
     def copy(self) -> CData:
-        copy = ffi.new(self._type, len(self.entries))
-        ffi.memmove(copy, self.entries, self._bytes)
-        return copy
+        return ffi.from_buffer(self._type, bytearray(self._bytes))
 
     def with_addresses(self, addresses: memoryview) -> CData:
         """Returns a copy whose entries have the addresses. The caller must keep their memory."""
-        copy = self.copy()
-        memoryview(ffi.buffer(copy)).cast("P")[self._addresses] = addresses
-        return copy
+        copy = bytearray(self._bytes)
+        memoryview(copy).cast("P")[self._addresses] = addresses
+        return ffi.from_buffer(self._type, copy)
 
 
 def _field_slice(entry_type: CData, name: str, field_bytes: int) -> slice:
@@ -180,6 +175,7 @@ def _field_slice(entry_type: CData, name: str, field_bytes: int) -> slice:
 
 
 _CONTRIBUTIONS = _field_slice("gf_gradient", "contributions", _COUNT_BYTES)
+_GRADIENT_ADDRESSES = _field_slice("gf_gradient", "data", _POINTER_BYTES)
 _WEIGHTS = _field_slice("gf_gradient", "weight", _COUNT_BYTES)
 
 
@@ -294,13 +290,22 @@ class Layout:
             return None
         return SumMaker(self.ids, self.nodes)
 
-    def new_sums(self, spares: Spares) -> tuple[Sequence[Array], CData]:
+    def new_sums(self, spares: SparesGetter) -> tuple[Sequence[Array], CData]:
         """Returns an uninitialized array for each node, and the gf_gradient of each."""
         if self._sum_maker is None:
             fresh = [arrays.empty(node.shape, node.dtype) for node in self.nodes]
             return fresh, self.gradients.with_addresses(leaf_memory.of_arrays(fresh).addresses)
         sums, addresses = self._sum_maker.make(spares)
-        return sums, self.gradients.with_addresses(bulk.packed(addresses))
+        return sums, self.gradients.with_addresses(addresses)
+
+    @functools.cached_property
+    def _lender(self) -> arrays.Lender:
+        return arrays.Lender([(node.shape, node.dtype) for node in self.nodes])
+
+    def views(self, owner: Owned, entries: CData) -> list[Array]:
+        """Returns a read-only array for the memory of each gf_gradient."""
+        addresses = memoryview(ffi.buffer(entries)).cast("P")[_GRADIENT_ADDRESSES]
+        return self._lender.lend(owner, addresses, readonly=True)
 
     def convert(self, sums: Sequence[Array], libraries: list[str | None]) -> Sequence[Any]:
         """Gives each sum the type of its library."""
@@ -379,12 +384,28 @@ class Layouts:
 
 
 @functools.lru_cache(maxsize=1024)
-def _job_and_part(place: JobAndPart) -> tuple[CData, CData]:
-    """Returns the fields `job` and `part`. The caller must keep `job` and the place."""
+def _common_fields(
+    struct: str, place: JobAndPart, job_id: int
+) -> tuple[Callable[[], CData], CData]:
+    """Returns a maker of arguments that name the job, and the job's name, which they borrow."""
     job = ffi.new("char[]", place.job)
+    template = ffi.new(f"{struct} *", {"size": ffi.sizeof(struct), "job": job, "job_id": job_id})
+    # A simple job has one part. The server reads such requests faster.
     if place.part and (ffi.string(place.part.pointer.name) or place.part.pointer.number):
-        return job, place.part.pointer
-    return job, ffi.NULL  # a simple job has one part. The server reads such pushes faster
+        template.part = place.part.pointer
+    return functools.partial(ffi.new, ffi.typeof(template), template[0]), job
+
+
+def _checked_weight(given: Any) -> int:
+    weight = arrays.whole_weight(given)
+    if weight == 0:
+        raise ValueError(
+            "weight is 0, but must be at least 1. A worker without samples should push no "
+            "tensors: push(job, round, worker, sequence, final=True)"
+        )
+    if not 1 <= weight <= WEIGHT_MAX:
+        raise ValueError(f"weight is {weight}, but must be 1 to {WEIGHT_MAX}")
+    return weight
 
 
 class Push:
@@ -414,28 +435,21 @@ class Push:
         timeout: float | None,
         copies: bool,
     ):
-        weight = arrays.whole_weight(weight)
-        if weight == 0:
-            raise ValueError(
-                "weight is 0, but must be at least 1. A worker without samples should push no "
-                "tensors: push(job, round, worker, sequence, final=True)"
-            )
-        if not 1 <= weight <= WEIGHT_MAX:
-            raise ValueError(f"weight is {weight}, but must be 1 to {WEIGHT_MAX}")
+        if type(weight) is not int or not 1 <= weight <= WEIGHT_MAX:
+            weight = _checked_weight(weight)
         self.place, self.job_id, self.layout = place, job_id, layout
         entries, tensors, memory = layout.tensors(leaves)
         self.libraries = tensors.libraries
         self._memories = [memory]
-        job, part = _job_and_part(place)
-        pointer = ffi.new("gf_push_args *")
-        pointer.size = _PUSH_ARGS_BYTES
-        pointer.job, pointer.part, pointer.job_id = job, part, job_id
+        new_arguments, job = _common_fields("gf_push_args", place, job_id)
+        pointer = new_arguments()
         pointer.round = lib.GF_OPEN_ROUND if round is None else unsigned("round", round, 64)
         pointer.worker = unsigned("worker", worker, 32)
         pointer.sequence = unsigned("sequence", sequence, 64)
         pointer.final, pointer.checksum = bool(final), bool(checksum)
         pointer.tensors, pointer.n_tensors = entries, len(leaves)
-        pointer.timeout_ms = milliseconds(timeout)
+        if timeout is not None:
+            pointer.timeout_ms = milliseconds(timeout)
         pointer.weight = weight
         if copies:
             pointer.copy = not arrays.are_lent(leaves)
@@ -466,7 +480,7 @@ class Pull:
     Args:
         job_id: The id of the layout's job.
         targets: The program's array for each leaf, or None for new arrays. A view ignores them.
-        spares: Memory for new arrays.
+        spares: Returns memory for new arrays.
         libraries: The library of each new array. None, or an empty list, means a NumPy array.
     """
 
@@ -476,7 +490,7 @@ class Pull:
         job_id: int,
         layout: Layout,
         targets: list[Any] | None,
-        spares: Spares,
+        spares: SparesGetter,
         libraries: list[str | None],
         round: int | None,
         wait: bool,
@@ -495,28 +509,22 @@ class Pull:
         else:
             self._sums, self._libraries = targets, []
             self._entries, borrowed = layout.targets(targets)
-        job, part = _job_and_part(place)
-        pointer = ffi.new("gf_pull_args *")
-        pointer.size = _PULL_ARGS_BYTES
-        pointer.job, pointer.part, pointer.job_id = job, part, job_id
+        new_arguments, job = _common_fields("gf_pull_args", place, job_id)
+        pointer = new_arguments()
         pointer.round = lib.GF_NEWEST_ROUND if round is None else unsigned("round", round, 64)
         pointer.gradients, pointer.n_gradients = self._entries, len(self._entries)
         pointer.no_wait, pointer.view = not wait, bool(view)
-        pointer.timeout_ms = milliseconds(timeout)
+        if timeout is not None:
+            pointer.timeout_ms = milliseconds(timeout)
         self.arguments = Struct.around(pointer, (place, job, self._entries, self._sums, borrowed))
 
     def result(self, result: CData, guard: Guard) -> PullResult:
         """Makes trees from a gf_pull_result, and takes its view."""
-        nodes, structure = self._layout.nodes, self._layout.structure
+        structure = self._layout.structure
         entries, sums = self._entries, self._sums
         if self.arguments.pointer.view:
             owner = Owned(guard, ffi.new("gf_view **", result.view), lib.gf_view_free)
-            sums = [
-                arrays.lent_array(
-                    owner, address_of(entry.data), node.shape, node.dtype, readonly=True
-                )
-                for node, entry in zip(nodes, entries)
-            ]
+            sums = self._layout.views(owner, entries)
         if self._libraries:
             sums = self._layout.convert(sums, self._libraries)
         counts = memoryview(ffi.buffer(entries)).cast("I")
