@@ -12,6 +12,7 @@
 
 struct library_worker {
     const char *address;
+    gf_durability durability;
     gf_client *client;
     uint64_t shape[1];
     gf_tensor *tensors;
@@ -47,6 +48,7 @@ static void library_join(void *state, struct round_worker *worker)
     const gf_job_args spec = {.size = sizeof spec,
                               .name = JOB,
                               .world_size = (uint32_t)plan->workers,
+                              .durability = own->durability,
                               .nodes = nodes,
                               .n_nodes = plan->nodes};
     need(gf_job_create(own->client, &spec, NULL, &error), "cannot create the job", &error);
@@ -108,12 +110,13 @@ static void library_push(void *state, struct round_worker *worker, long round, i
 int main(int argc, char **argv)
 {
     (void)argc;
-    const char *const keys[] = {ROUND_KEYS, "address", "server-pid", NULL};
-    const struct words words =
-        words_read(argv, "gradfold_round address=ADDRESS [server-pid=N] " ROUND_USAGE, keys);
+    const char *const keys[] = {ROUND_KEYS, "address", "server-pid", "in-memory", NULL};
+    const struct words words = words_read(
+        argv, "gradfold_round address=ADDRESS [server-pid=N] [in-memory=1] " ROUND_USAGE, keys);
     struct round_plan plan = round_read_plan(&words);
     plan.server_pid = (int)words_number(&words, "server-pid", 0, INT_MAX);
     struct library_worker own = {.address = words_text(&words, "address", NULL)};
+    own.durability = words_number(&words, "in-memory", 0, 1) ? GF_IN_MEMORY : GF_DURABLE;
     const struct round_variant variant = {library_join, library_push, .tolerance = 0};
     round_run(&plan, &variant, &own);
     return 0;

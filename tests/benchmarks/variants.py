@@ -1,70 +1,35 @@
-"""The rows of tests/benchmarks/run, and the variants that can make the rounds of a row."""
+"""The systems that tests/benchmarks/rounds compares."""
 
-import argparse
+import abc
 import contextlib
 import dataclasses
+import itertools
 import os
-import re
 import socket
+import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
-from launch import JOB, environment
+from launch import BUILD, JOB, environment
 from process import Failed, end_group, end_with_parent, reports_of
+from rounds_row import Row
 
-_ROW = re.compile(r"(shm|local|numpy|tcp|tls)/(default|off)/(\d+)x(\d+)/(\d+)x(\d+)([KM]?)")
-_UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20}
 _START_SECONDS = 30
-
-
-@dataclasses.dataclass(frozen=True)
-class Row:
-    name: str
-    path: str
-    state: str
-    workers: int
-    pushes: int
-    nodes: int
-    node_bytes: int
-
-    @classmethod
-    def parse(cls, text: str) -> "Row":
-        match = _ROW.fullmatch(text)
-        if not match:
-            raise argparse.ArgumentTypeError(f"cannot read the row {text!r}: --help shows the form")
-        path, state, *numbers, unit = match.groups()
-        workers, pushes, nodes, size = map(int, numbers)
-        if path == "numpy" and pushes != 1:
-            raise argparse.ArgumentTypeError(f"cannot use {text!r}: a row of numpy has one push")
-        return cls(text, path, state, workers, pushes, nodes, size * _UNITS[unit])
-
-    def flat(self) -> "Row":
-        """Returns the row with all nodes in one array, for the bare server and for MPI."""
-        path = "local" if self.path == "numpy" else self.path
-        return dataclasses.replace(
-            self, path=path, nodes=1, node_bytes=self.nodes * self.node_bytes
-        )
-
-    def words(self, seconds: float) -> list[str]:
-        return [
-            f"path={self.path}",
-            f"workers={self.workers}",
-            f"pushes={self.pushes}",
-            f"nodes={self.nodes}",
-            f"bytes={self.node_bytes}",
-            f"ms={round(seconds * 1000)}",
-        ]
+_PYTHON_WORKERS = [sys.executable, str(Path(__file__).with_name("rounds_worker.py"))]
 
 
 class Cost(NamedTuple):
     round_us: float
     cpu_us: float  # CPU time of all processes for one round
-    server_mib: float = 0  # peak memory of gradfoldd
+
+
+def median_of(costs: list[Cost]) -> Cost:
+    return Cost(*map(statistics.median, zip(*costs)))
 
 
 class Server(NamedTuple):
@@ -81,8 +46,41 @@ def _cost_of(command: list[str], variables: dict[str, str] | None = None) -> Cos
     )
 
 
+def _words_of(row: Row, seconds: float) -> list[str]:
+    """Returns the arguments of a program that is built with round.c."""
+    shapes = row.shapes()
+    is_shared = (row.client, row.path) == ("buffer", "local")
+    return [
+        f"path={'shm' if is_shared else row.path}",
+        f"workers={row.workers}",
+        f"pushes={row.pushes}",
+        f"nodes={len(shapes)}",
+        f"bytes={row.model_bytes() // len(shapes)}",
+        f"ms={round(seconds * 1000)}",
+    ]
+
+
+def _flat(row: Row) -> Row:
+    """Returns the row with all bytes in one array of float32, which is not encrypted."""
+    client = "buffer" if row.client == "buffer" else "c"
+    path = "local" if row.path == "local" else "tcp"
+    return Row(f"1x{row.model_bytes()}", row.workers, row.pushes, client, path)
+
+
+class Variant(abc.ABC):
+    """A column of the tables."""
+
+    def task(self, row: Row) -> Row | None:
+        """Returns what the variant does for a row, or None. Equal tasks are measured once."""
+        return row
+
+    @abc.abstractmethod
+    def measure(self, tasks: list[Row], seconds: float) -> Iterator[tuple[Row, Cost]]:
+        """Makes one run of each task, in which the measured rounds take about so many seconds."""
+
+
 @dataclasses.dataclass
-class Gradfold:
+class Gradfold(Variant):
     """The server and the clients of one checkout."""
 
     checkout: Path
@@ -90,21 +88,19 @@ class Gradfold:
     programs: Path  # the folder of gradfold_round, which loads the library of `build`
 
     @contextlib.contextmanager
-    def serve(self, state: str, tls: bool = False) -> Iterator[Server]:
-        """Runs a new server, whose default state directory is in a temporary home."""
+    def serve(self, row: Row) -> Iterator[Server]:
+        """Runs a new server, whose state directory is in a temporary home."""
         with contextlib.ExitStack() as stack:
             home = stack.enter_context(tempfile.TemporaryDirectory(prefix="gradfold-bench-"))
             variables = environment(self.build, home, self.checkout)
             variables["GRADFOLDD_UNIX"] = f"{home}/socket"
             variables["LD_LIBRARY_PATH"] = str(self.build / "client")
-            with socket.create_server(("127.0.0.1", 0)) as probe:  # port 0 would mean no state
+            with socket.create_server(("127.0.0.1", 0)) as probe:
                 address = f"127.0.0.1:{probe.getsockname()[1]}"
             ports, log = Path(home, "ports"), Path(home, "log")
             command = [str(self.build / "bin/gradfoldd"), f"--listen={address}"]
-            command += ["--admin=127.0.0.1:0", f"--port-file={ports}"]
-            if state == "off":
-                command.append("--state-dir=off")
-            if tls:
+            command += ["--admin=127.0.0.1:0", f"--port-file={ports}", f"--state-dir={home}/state"]
+            if row.path == "tls":
                 command.append("--local=token")
             process = subprocess.Popen(
                 command,
@@ -119,7 +115,8 @@ class Gradfold:
                 if process.poll() is not None or time.monotonic() > deadline:
                     raise Failed(f"cannot start {command[0]!r}: {log.read_text('utf-8')}")
                 time.sleep(0.003)
-            if tls:
+            variables |= {"GRADFOLD_SERVER": address, "GRADFOLD_SERVER_PID": str(process.pid)}
+            if row.path == "tls":
                 variables["GRADFOLD_TOKEN"] = subprocess.check_output(
                     [self.build / "bin/gradfoldctl", "token", "new", "--quiet", f"--job={JOB}"],
                     env=variables,
@@ -128,37 +125,108 @@ class Gradfold:
             yield Server(address, process.pid, variables)
 
     def workers_command(self, row: Row, seconds: float, server: Server) -> list[str]:
-        program = [str(self.programs / "gradfold_round")]
-        if row.path == "numpy":
-            program = [sys.executable, str(Path(__file__).with_name("numpy_round.py"))]
+        if not row.is_in_c:
+            return [*_PYTHON_WORKERS, "gradfold", str(seconds), str(row)]
         words = [f"address={server.address}", f"server-pid={server.pid}"]
-        return [*program, *words, *row.words(seconds)]
+        words += [f"in-memory={int(row.durability == 'memory')}", *_words_of(row, seconds)]
+        return [str(self.programs / "gradfold_round"), *words]
 
-    def measure(self, row: Row, seconds: float) -> Cost:
-        with self.serve(row.state, tls=row.path == "tls") as server:
-            cost = _cost_of(self.workers_command(row, seconds, server), server.variables)
-            status = Path(f"/proc/{server.pid}/status").read_text("utf-8")
-        return cost._replace(server_mib=int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) / 1024)
-
-
-@dataclasses.dataclass
-class BareServer:
-    programs: Path
-
-    def measure(self, row: Row, seconds: float) -> Cost:
-        return _cost_of([str(self.programs / "bare_round"), *row.flat().words(seconds)])
+    def measure(self, tasks: list[Row], seconds: float) -> Iterator[tuple[Row, Cost]]:
+        for row in tasks:
+            with self.serve(row) as server:
+                cost = _cost_of(self.workers_command(row, seconds, server), server.variables)
+            yield row, cost
 
 
 @dataclasses.dataclass
-class Mpi:
+class PythonRival(Variant):
+    """A system of rounds_worker.py. It runs in namespaces of its own, with loopback alone."""
+
+    system: str
+    client: str  # the library whose arrays the system takes
+
+    def task(self, row: Row) -> Row | None:
+        if row.is_in_c or row.pushes > 1:
+            return None
+        return Row(row.model, row.workers, client=self.client, dtype=row.dtype)
+
+    def measure(self, tasks: list[Row], seconds: float) -> Iterator[tuple[Row, Cost]]:
+        """Rows share a start of the system, which takes seconds."""
+        command = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
+        if os.geteuid() != 0:
+            command.append("--map-root-user")
+        command += [*_PYTHON_WORKERS, self.system, str(seconds)]
+        for _, group in itertools.groupby(tasks, lambda row: row.workers):
+            rows = list(group)
+            with tempfile.TemporaryDirectory(prefix="home-") as home:
+                variables = environment(BUILD, home) | {
+                    "PYTHONPATH": os.pathsep.join(sys.path),  # also for the processes of Ray
+                    "RAY_USAGE_STATS_ENABLED": "0",
+                    "MASTER_ADDR": "127.0.0.1",
+                    "MASTER_PORT": "29500",
+                    "GLOO_SOCKET_IFNAME": "lo",
+                    "TP_SOCKET_IFNAME": "lo",
+                    "no_proxy": "*",
+                }
+                reports = reports_of([*command, *map(str, rows)], variables)
+            yield from zip(rows, [Cost(**report) for report in reports], strict=True)
+
+
+@dataclasses.dataclass
+class BareServer(Variant):
     programs: Path
 
-    def measure(self, row: Row, seconds: float) -> Cost | None:
+    def task(self, row: Row) -> Row | None:
+        return _flat(row)
+
+    def measure(self, tasks: list[Row], seconds: float) -> Iterator[tuple[Row, Cost]]:
+        for row in tasks:
+            yield row, _cost_of([str(self.programs / "bare_round"), *_words_of(row, seconds)])
+
+
+@dataclasses.dataclass
+class Mpi(Variant):
+    programs: Path
+
+    def task(self, row: Row) -> Row | None:
         """Returns None for several pushes, and if a rank would have no core: MPI spins."""
         if row.pushes > 1 or row.workers > len(os.sched_getaffinity(0)):
             return None
-        transport = "self,tcp" if row.path in ("tcp", "tls") else "self,vader"
-        command = ["mpirun", "-np", str(row.workers), "--allow-run-as-root", "--oversubscribe"]
-        command += ["--mca", "pml", "ob1", "--mca", "btl", transport]
-        command += ["--mca", "btl_tcp_if_include", "lo", "--mca", "mpi_yield_when_idle", "0"]
-        return _cost_of([*command, str(self.programs / "mpi_round"), *row.flat().words(seconds)])
+        return dataclasses.replace(_flat(row), client="c")
+
+    def measure(self, tasks: list[Row], seconds: float) -> Iterator[tuple[Row, Cost]]:
+        for row in tasks:
+            transport = "self,tcp" if row.path == "tcp" else "self,vader"
+            command = ["mpirun", "-np", str(row.workers), "--allow-run-as-root", "--oversubscribe"]
+            command += ["--mca", "pml", "ob1", "--mca", "btl", transport]
+            command += ["--mca", "btl_tcp_if_include", "lo", "--mca", "mpi_yield_when_idle", "0"]
+            command += [str(self.programs / "mpi_round"), *_words_of(row, seconds)]
+            yield row, _cost_of(command)
+
+
+class WriteAndSync(Variant):
+    """The floor of a round that waits for the disk: one model overwrites a file, and is synced."""
+
+    WRITES_MIN = 3
+
+    def task(self, row: Row) -> Row | None:
+        return Row(_flat(row).model) if row.durability == "server" else None
+
+    def measure(self, tasks: list[Row], seconds: float) -> Iterator[tuple[Row, Cost]]:
+        for row in tasks:
+            model = os.urandom(row.model_bytes())
+            with tempfile.TemporaryFile() as file:
+                costs = [self._write(file, model)]  # allocates the blocks, and does not count
+                end = time.monotonic() + seconds
+                while len(costs) <= self.WRITES_MIN or time.monotonic() < end:
+                    costs.append(self._write(file, model))
+            yield row, median_of(costs[1:])
+
+    @staticmethod
+    def _write(file: BinaryIO, model: bytes) -> Cost:
+        began, cpu_before = time.perf_counter(), time.process_time()
+        file.seek(0)
+        file.write(model)
+        file.flush()
+        os.fdatasync(file)
+        return Cost(1e6 * (time.perf_counter() - began), 1e6 * (time.process_time() - cpu_before))

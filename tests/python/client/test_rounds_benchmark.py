@@ -1,0 +1,38 @@
+"""tests/benchmarks/rounds makes its tables, and reports no time for a wrong sum."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from harness import BUILD
+
+BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
+
+
+def test_each_row_gets_a_cpu_time_and_a_wall_time():
+    rows = [
+        "3x4K,calls=separate",
+        "2x256K,workers=3,pushes=2,durability=memory,calls=async,dtype=float16",
+        "20x64,path=tls,durability=memory,calls=into,dtype=int32,reduction=mean",
+    ]
+    command = [sys.executable, BENCHMARKS / "rounds", *rows, "--runs=1", "--seconds=0"]
+    command += ["--no-build", f"--build={BUILD}", "--rivals", "disk"]
+    lines = subprocess.check_output(command, text=True).splitlines()
+    cells = [line.strip("|").split("|") for line in lines if line.startswith("| `")]
+    assert [name.strip(" `") for name, _, _ in cells] == 2 * rows
+    assert all(float(gradfold.replace(",", "")) > 0 for _, gradfold, _ in cells)
+    assert [bool(floor.strip()) for _, _, floor in cells] == 2 * [True, False, False]
+
+
+def test_one_wrong_element_is_noticed(monkeypatch):
+    monkeypatch.syspath_prepend(BENCHMARKS)
+    from rounds_worker import Row, check_sums, gradients_of
+
+    row = Row.parse("3x4K")
+    first, second = gradients_of(row, 0), gradients_of(row, 1)
+    sums = {name: first[name] + second[name] for name in first}
+    check_sums(row, sums, range(2))
+    sums["layer.2.weight"][-1] += 1e-4
+    with pytest.raises(RuntimeError, match="is wrong"):
+        check_sums(row, sums, range(2))
