@@ -13,6 +13,7 @@ import argparse
 import asyncio
 import contextlib
 import ctypes
+import gc
 import json
 import logging
 import math
@@ -126,6 +127,7 @@ class Run:
             return seconds
 
         gradients = tensors_of(self.row, worker)
+        gc.collect()  # the collection that the imports have made due would hit a random round
         for number in range(warm_up_rounds):
             sums = exchange(gradients, number)
         cpu_seconds = -cpu_seconds_of_others() - time.process_time()

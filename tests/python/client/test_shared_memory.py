@@ -1,3 +1,4 @@
+# Tests lib/spare.c.
 """Memory shared with the server: buffers and views, over TCP and over the Unix socket."""
 
 import ctypes
