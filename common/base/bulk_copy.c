@@ -3,7 +3,7 @@
 #include <string.h>
 
 #ifdef __SSE2__
-#include <emmintrin.h>
+#include <immintrin.h>
 
 enum {
     /* A round touches about ten times the bytes of one message, and the last cache of a server's
@@ -13,10 +13,25 @@ enum {
     LINE_BYTES = 64
 };
 
+/* Copies whole lines to an aligned address, and returns their bytes. */
+__attribute__((target("avx2"))) static size_t copy_lines_with_avx2(char *to, const char *from,
+                                                                   size_t bytes)
+{
+    size_t done = 0;
+    for (; bytes - done >= LINE_BYTES; done += LINE_BYTES) {
+        const size_t half = done + sizeof(__m256i);
+        _mm256_stream_si256((void *)(to + done), _mm256_loadu_si256((const void *)(from + done)));
+        _mm256_stream_si256((void *)(to + half), _mm256_loadu_si256((const void *)(from + half)));
+    }
+    return done;
+}
+
 static void copy_past_cache(char *to, const char *from, size_t bytes)
 {
     size_t done = -(uintptr_t)to % LINE_BYTES;
     memcpy(to, from, done);
+    if (__builtin_cpu_supports("avx2"))
+        done += copy_lines_with_avx2(to + done, from + done, bytes - done);
     for (; bytes - done >= sizeof(__m128i); done += sizeof(__m128i))
         _mm_stream_si128((void *)(to + done), _mm_loadu_si128((const void *)(from + done)));
     memcpy(to + done, from + done, bytes - done);
