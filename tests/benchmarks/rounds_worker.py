@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import ctypes
 import gc
+import importlib
 import json
 import logging
 import math
@@ -32,6 +33,7 @@ from typing import Any
 
 import numpy as np
 from launch import JOB
+from numpy.typing import NDArray
 from rounds_row import Row
 
 Tree = dict[str, Any]
@@ -41,45 +43,49 @@ Report = dict[str, float]
 WARM_UP_ROUNDS = 6  # afterwards, the server's memory and files have their final size
 SLOW_WARM_UP_ROUNDS = 2  # Ray and RPC need up to a second for a round of many tensors
 ROUNDS_MIN = 3
-DISTINCT_VALUES = 1_000_003
+DISTINCT_VALUES = 100_003
 
 
 # -- Measuring ------------------------------------------------------------------------------------
 
 
+def values_of(row: Row, seed: int) -> NDArray[Any]:
+    scale = 1000 if row.dtype.startswith("int") else 1
+    return (scale * np.random.default_rng(seed).standard_normal(DISTINCT_VALUES)).astype(row.dtype)
+
+
+def views_of(row: Row, values: NDArray[Any]) -> Tree:
+    """Fills the model with the values, again and again. The arrays overlap in memory."""
+    repeated = np.resize(values, len(values) + max(map(math.prod, row.shapes())))
+    views, start = {}, 0
+    for i, shape in enumerate(row.shapes()):
+        end = start + math.prod(shape)
+        views[f"layer.{i}.weight"] = repeated[start:end].reshape(shape)
+        start = end % len(values)
+    return views
+
+
 def gradients_of(row: Row, seed: int) -> Tree:
-    values = np.random.default_rng(seed).standard_normal(DISTINCT_VALUES)
-    if row.dtype.startswith("int"):
-        values *= 1000
-    sizes = [math.prod(shape) for shape in row.shapes()]
-    pieces = np.split(np.resize(values.astype(row.dtype), sum(sizes)), np.cumsum(sizes)[:-1])
-    return {
-        f"layer.{i}.weight": piece.reshape(shape).copy()
-        for i, (piece, shape) in enumerate(zip(pieces, row.shapes()))
-    }
-
-
-def tensors_of(row: Row, seed: int) -> Tree:
-    """Returns the gradients with the type of the row's client."""
-    gradients = gradients_of(row, seed)
-    if row.client != "torch":
-        return gradients
-    import torch
-
-    return {name: torch.tensor(array) for name, array in gradients.items()}
+    """Returns separate arrays, with the type of the row's client."""
+    copy: Any = np.copy
+    if row.client == "torch":
+        copy = importlib.import_module("torch").tensor
+    return {name: copy(view) for name, view in views_of(row, values_of(row, seed)).items()}
 
 
 def check_sums(row: Row, sums: Tree, seeds: range) -> None:
     """Allows the rounding error of a system that adds in the dtype."""
-    terms = [gradients_of(row, seed) for seed in seeds]
     factor = 1 / row.workers if row.reduction == "mean" else row.pushes
-    for name in terms[0]:
-        alike = np.array([term[name] for term in terms], np.float64)
-        tolerance: Any = 0.5
-        if not row.dtype.startswith("int"):
-            limits = np.finfo(row.dtype)
-            tolerance = row.workers * limits.eps * (factor * abs(alike).sum(axis=0) + limits.tiny)
-        if not (abs(np.asarray(sums[name]) - factor * alike.sum(axis=0)) <= tolerance).all():
+    terms = factor * np.array([values_of(row, seed) for seed in seeds], np.float64)
+    tolerance: Any = 0.5
+    if not row.dtype.startswith("int"):
+        limits = np.finfo(row.dtype)
+        tolerance = row.workers * limits.eps * (abs(terms).sum(axis=0) + limits.tiny)
+    lowest = views_of(row, terms.sum(axis=0) - tolerance)
+    highest = views_of(row, terms.sum(axis=0) + tolerance)
+    for name in lowest:
+        array = np.asarray(sums[name])
+        if not ((lowest[name] <= array) & (array <= highest[name])).all():
             raise RuntimeError(f"cannot report the time of '{row}': the sum of {name} is wrong")
 
 
@@ -126,7 +132,7 @@ class Run:
             barrier()
             return seconds
 
-        gradients = tensors_of(self.row, worker)
+        gradients = gradients_of(self.row, worker)
         gc.collect()  # the collection that the imports have made due would hit a random round
         for number in range(warm_up_rounds):
             sums = exchange(gradients, number)
@@ -141,7 +147,7 @@ class Run:
         cpu_seconds += time.process_time() + cpu_seconds_of_others()
 
         seeds = range(self.row.workers, 2 * self.row.workers)
-        sums = exchange(tensors_of(self.row, seeds[worker]), number + 1)
+        sums = exchange(gradients_of(self.row, seeds[worker]), number + 1)
         if worker == 0:
             check_sums(self.row, sums, seeds)
         barrier()
@@ -174,7 +180,7 @@ def run_processes(function: Callable[[int], None], count: int) -> None:
 
 
 def gradfold_exchange(client: Any, row: Row, worker: int) -> Exchange:
-    into = tensors_of(row, worker)
+    into = gradients_of(row, worker)
     job = client.create_job(
         JOB, into, row.workers, reduction=row.reduction, durability=row.durability
     )
@@ -198,6 +204,8 @@ def run_gradfold(runs: list[Run]) -> None:
     import gradfold
 
     [run] = runs
+    if run.row.client == "torch":
+        importlib.import_module("torch")  # once, before the fork
 
     def work(worker: int) -> None:
         with gradfold.connect(shared_memory=run.row.path == "local") as client:
@@ -214,7 +222,7 @@ def gloo_exchange(row: Row) -> Exchange:
     """Like DDP, copies the gradients to a bucket that lasts. The sums are lasting views of it."""
     import torch
 
-    like = tensors_of(row, 0)
+    like = gradients_of(row, 0)
     bucket = torch.nn.utils.parameters_to_vector(like.values())
     pieces = bucket.split([tensor.numel() for tensor in like.values()])
     views = list(map(torch.Tensor.view_as, pieces, like.values()))
