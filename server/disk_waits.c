@@ -50,6 +50,8 @@ bool disk_waits_note_round(const struct disk_waits *waits, const struct round *r
     struct part_pace *pace = &part->pace;
     if (part->is_elastic || part->internal || part->rules.durability == DURABILITY_MEMORY)
         return false;
+    if (part->rules.holds_weights) /* the advice would put the only copy of a model at risk */
+        return false;
     const uint64_t closed_us = now_us(), busy_us = busy_until(waits, closed_us);
     if (pace->closed_us != 0) {
         const double share_of_bytes = (double)round->bytes / (double)(waits->bytes + 1);

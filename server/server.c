@@ -74,6 +74,7 @@ static bool make_core(struct server *s)
         .memory_bytes = o->job_bytes,
         .max_body_bytes = o->max_body_bytes,
         .job_timeout_ms = o->job_timeout_ms,
+        .idle_ms = o->idle_ms,
         .hash_seed = hash_seed,
         .uid_seed = uid_seed,
         .fold_tasks = (unsigned)o->threads,

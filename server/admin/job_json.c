@@ -18,6 +18,7 @@
 
 #include "admin/admin_internal.h"
 #include "core/requests/kv.h"
+#include "core/rounds/weights.h"
 
 /* Clients publish warnings for the operator under the key "notice" of the part "keys". */
 static void write_notice(struct text *out, const struct job *job)
@@ -26,6 +27,15 @@ static void write_notice(struct text *out, const struct job *job)
     const struct key_value *notice = part != NULL ? kv_find(part, "notice") : NULL;
     if (notice != NULL)
         text_string(out, "notice", notice->data);
+}
+
+static void write_weights(struct text *out, const struct part *part)
+{
+    text_number(out, "weights_bytes", part->grads_bytes);
+    if (part->weights != NULL)
+        text_number(out, "version", weights_version(part));
+    if (part->overflowed != NULL)
+        text_number(out, "overflowed_node", (uint64_t)(part->overflowed - part->tape.nodes));
 }
 
 /* Writes the fields that the list of jobs and the description of one job share. */
@@ -47,6 +57,8 @@ static void write_part(struct text *out, const struct core *core, const struct p
         text_string(out, "reason", activity->reason);
     if (part_shows_elastic_job(part))
         elastic_write_summary(out, part, now_ms);
+    if (part->rules.holds_weights)
+        write_weights(out, part);
     if (!part->restored)
         return;
     text_number(out, "restored_round", part->restored_round);
@@ -134,6 +146,8 @@ void job_write_node(struct text *out, const struct node *node, size_t id)
     text_bool(out, "requires_grad", node->requires_grad);
     text_bool(out, "auxiliary", node->auxiliary);
     text_number(out, "expected", node->expected);
+    if (node->rows > 0)
+        text_number(out, "rows", node->rows);
     text_number(out, "bytes", node->bytes);
     text_add(out, "}");
 }

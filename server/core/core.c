@@ -13,6 +13,7 @@
 #include "core/requests/delete_job.h"
 #include "core/requests/health_check.h"
 #include "core/requests/in_place.h"
+#include "core/requests/initial_weights.h"
 #include "core/requests/interrupted.h"
 #include "core/requests/kv.h"
 #include "core/requests/pull.h"
@@ -312,8 +313,10 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     if (core->is_just_restored)
         remove_unstarted_jobs(core);
     /* This comes first, because nothing may be answered to a lost peer. */
-    if (event->kind == EVENT_PEER_LOST)
+    if (event->kind == EVENT_PEER_LOST) {
         remove_peer(core, event->peer, event->now_ms);
+        initial_forget_peer(core, update, event->peer);
+    }
     if (reclaim_is_due(core) || core->memory.wanted > 0)
         reclaim_memory(core, update);
     if (event->kind == EVENT_CREATE_JOB)

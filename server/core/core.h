@@ -29,6 +29,7 @@ struct core_config {
     /* Time after which a job without workers is gone; 0: DEFAULT_JOB_TIMEOUT_MS. */
     uint64_t job_timeout_ms;
     uint64_t max_body_bytes; /* the largest push that the server takes; 0: no limit */
+    uint64_t idle_ms;        /* a loader of weights may be silent for so long; 0: no limit */
     uint64_t hash_seed;      /* random seed of hash tables, which is secret from clients */
     uint64_t uid_seed;       /* random: the uids of new parts begin above it */
     unsigned fold_tasks;     /* one fold is cut into at most this many tasks (1 …) */
@@ -300,6 +301,8 @@ struct peer {
     struct name_scope scope; /* the jobs that the client's token covers */
     struct quota quota;      /* the memory quota of the client's token */
     bool reads_only;         /* the client's token does not allow pushes */
+    bool is_no_admin;        /* the client's token does not allow the deletion of jobs */
+    bool has_loaded_weights; /* the peer is or was part.loader */
     struct list pulls;       /* struct pull.peer_link: the pulls that wait */
     unsigned n_pulls;
     struct list

@@ -47,7 +47,10 @@ enum {
     /* Most closing rounds of a part; further pushes must be repeated later. */
     LIMIT_CLOSING_ROUNDS = 256,
     LIMIT_RETAINED_WORKERS = 32 * LIMIT_WORLD_SIZE, /* upper limit of retain_rounds × world_size */
-    TRACED_WORKERS = 256, /* a round keeps details of at most this many workers */
+    LIMIT_INITIAL_BYTES = 4 << 20,    /* of one push, which is copied with the core's mutex held */
+    LIMIT_PUSHED_IDS = (1 << 24) - 1, /* of one contribution to a table */
+    LIMIT_PULLED_IDS = 500 * 1000,    /* of one pull, whose header has them */
+    TRACED_WORKERS = 256,             /* a round keeps details of at most this many workers */
 };
 /* Nodes and their dimensions, in all waiting pulls of a job. To answer them takes a second. */
 #define LIMIT_WAITING_NUMBERS (UINT64_C(1) << 25)

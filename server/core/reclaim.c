@@ -6,7 +6,8 @@
  *
  * Of two equal ones, the job that was used last stays. For NEED_OPTIONAL, only jobs that have ended
  * lose parts. The stored pushes and sums of an unfinished job are never taken: its workers may only be
- * computing, and the server may have the only copy of their model. */
+ * computing, and the server may have the only copy of their model. For that reason, a job that
+ * holds weights loses only its unused reservation, even if it has ended. */
 #include "core/reclaim.h"
 
 #include <string.h>
@@ -134,7 +135,7 @@ void reclaim_old_jobs(struct core *core, struct update *update)
     list_each (link, &core->jobs) {
         struct job *job = list_entry(link, struct job, link);
         if (job->ended_ms != 0 && core->now_ms - job->ended_ms > ENDED_JOB_MS &&
-            job_is_gone(core, job))
+            job_is_expendable(core, job))
             take_job(core, update, job);
     }
 }

@@ -15,6 +15,8 @@
  *   - records of deleted parts and of retired rounds are omitted. A round is retired when
  *     retain_rounds newer ones are closed. But the last final push of each worker is kept, in
  *     whichever round it was;
+ *   - with weights, the sums are a snapshot. Rounds are retired only when one is stored, and only
+ *     the pushes behind the newest one have bodies;
  *   - only the newest closed round of a part has its residuals;
  *   - only the newest RESERVATION of a part is needed, and the newest of its ENDED and RESUMED;
  *   - only the newest ELASTIC_JOB of a part is needed, with the blobs that it keeps and later ones;
@@ -37,6 +39,8 @@ enum {
     /* Upper bound of a record's size without its lists and tensors. */
     RECORD_OWN_BYTES = 128,
     RECORD_TERM_BYTES = 16, /* bytes that a record needs for each tensor of a push */
+    /* The small pushes to larger weights are kept too long for the memory of a log. */
+    LOGGED_WEIGHTS_BYTES_MAX = 2 << 20,
     /* A store may copy tensors below this size, and needs space for the copies. */
     RECORD_TENSOR_BYTES = 64 * 1024
 };
@@ -161,7 +165,7 @@ struct record {
             uint64_t bytes;               /* size of `data` */
             const struct node_sum *nodes; /* one for each node; NULL: no node has a contribution */
             size_t n_nodes;
-            uint64_t first_round; /* the oldest round of the part that is not retired */
+            uint64_t first_round; /* the oldest round that the store must keep; 0: as before */
             bool needed;          /* the sums must be stored: the bodies cannot give them again */
             bool replace_pushes;  /* the store keeps the sums, and drops the round's bodies */
             const struct stored_body *stored; /* sums_copy.stored; NULL: none */

@@ -36,6 +36,7 @@ struct node_spec {
     bool auxiliary; /* the node is not a gradient, so its norm is not shown */
     bool is_loss;   /* the node is the loss of an elastic job, and has its own weight */
     uint32_t rounding;
+    uint32_t rows; /* as in struct node */
 };
 
 /* What all workers of an elastic job must agree on. */
@@ -68,12 +69,14 @@ struct part_rules {
     enum durability durability;
     uint32_t retain_rounds;
     bool error_feedback; /* the quantization error of a sum is added to that of the next round */
+    bool holds_weights;  /* see core/rounds/weights.h */
 };
 
 struct part_spec {
     const char *job;
-    const char *name; /* name of the part; "" for the only part of most jobs */
-    uint32_t number;  /* decides which of several servers has the part */
+    const char *name;         /* name of the part; "" for the only part of most jobs */
+    uint64_t initial_version; /* the first round of a part that holds weights */
+    uint32_t number;          /* decides which of several servers has the part */
     /* The part is for coordination, and its sums are of no interest to users. */
     bool internal;
     bool is_elastic;      /* the part belongs to an elastic job */
@@ -141,7 +144,9 @@ struct push_offer {
     bool lacks_weight;     /* the program has given no weight */
     const uint64_t *after; /* sequences of the worker's earlier pushes, which must have counted */
     size_t n_after;
-    bool promises_goodbye; /* the client sends Goodbye unless it is killed or fails */
+    bool promises_goodbye;  /* the client sends Goodbye unless it is killed or fails */
+    bool is_initial;        /* the tensors are initial weights */
+    uint64_t first_element; /* where the first of these begins in its node */
     bool has_hold;
     uint32_t hold_ms; /* how long the push may wait for the in-place fold */
     bool has_checksum;
@@ -171,6 +176,12 @@ struct own_push {
     bool has_conflict; /* a push to this round had got CONFLICT before the pull began */
 };
 
+struct row_ids {
+    uint32_t index; /* of the table in pull_offer.nodes */
+    const unsigned char *ids;
+    size_t bytes;
+};
+
 struct pull_offer {
     const char *job;
     const char *part;
@@ -186,6 +197,8 @@ struct pull_offer {
     bool has_blob;   /* the pull asks for a blob of a checkpoint instead of sums */
     struct blob_name blob;
     struct own_push own;
+    const struct row_ids *rows;
+    size_t n_rows;
 };
 
 struct close_offer {

@@ -50,6 +50,7 @@ enum code authorize_hello(struct connection *c, const char *token, struct error 
     c->peer.scope =
         (struct name_scope){v->rights.job, v->rights.job_bytes + !v->rights.job_goes_on};
     c->peer.reads_only = v->rights.role < ROLE_WORKER;
+    c->peer.is_no_admin = v->rights.role < ROLE_ADMIN;
     if (code == CODE_OK && log_takes(c->net->config.log, LOG_LEVEL_INFO))
         log_info(c->net->config.log, LOG_GROUP_ACCESS, "admitted",
                  LOG_TEXT("who", log_if_set(v->note)), LOG_TEXT("token", log_if_set(v->id)),
@@ -90,6 +91,8 @@ static struct access access_of(const struct event *event)
                                    : VERB_DELETE,
                                event->job, 0};
     case EVENT_PUSH:
+        if (event->offer->is_initial) /* they are no worker's, and only the creator may send them */
+            return (struct access){VERB_CREATE, event->offer->job, 0};
         return (struct access){VERB_PUSH, event->offer->job, event->offer->worker};
     case EVENT_PULL:
         return (struct access){VERB_READ, event->ask->job, 0};

@@ -120,6 +120,8 @@ struct disk_store {
     uint64_t batches;          /* number of batches that this process has begun */
     bool writing;              /* a task writes a batch now */
     bool compacts;             /* the next batch begins a new log */
+    uint32_t format;           /* the oldest format that allows all new records */
+    bool has_new_head;         /* the file still has the head of an older format */
     bool has_bodies;           /* the next batch names new bodies */
     bool can_shrink;           /* a round was closed or a part deleted since the last compaction */
     uint64_t compact_at;       /* length of the file at which the log is compacted */
@@ -248,9 +250,10 @@ static struct disk_body *begin_body(struct disk_store *w, struct peer *peer)
 {
     uint64_t length;
     const unsigned char *data = body_staging(&peer->intake, &length);
-    const bool log_is_short = w->copy.head->end < w->sizes.log_bodies_max;
+    const bool log_has_room =
+        w->copy.head->end < w->sizes.log_bodies_max && !peer->intake.check.is_kept_long;
     if (peer->intake.check.unrecorded || length <= PUSH_INLINE_BYTES ||
-        (length < w->sizes.body_min && log_is_short))
+        (length < w->sizes.body_min && log_has_room))
         return NULL;
     struct disk_body *body = body_new(w, length);
     peer->intake.check.not_stored = body == NULL;
@@ -445,9 +448,10 @@ bool disk_store_write(struct store *store, const struct list *records)
     list_each (link, records) {
         const struct record *record = list_entry(link, struct record, link);
         take_over_body(w, record);
+        w->format = MAX(w->format, state_log_format_of(record));
         if (record->kind == RECORD_SUMS && record->sums.replace_pushes)
             end_pushes(w, record->part, record->round);
-        if (record->kind == RECORD_SUMS)
+        if (record->kind == RECORD_SUMS && record->sums.first_round > 0)
             end_bodies(w, record->part, record->sums.first_round, false);
         else if (record->kind == RECORD_RESIDUALS && record->sums.stored != NULL)
             end_bodies(w, record->part, record->round, true);
@@ -556,7 +560,9 @@ static bool take_batch(struct disk_store *w, struct disk_task *task)
         return false;
     if (!w->compacts && !w->full)
         compact_if_due(w);
+    w->has_new_head |= state_log_raise_format(&w->copy, w->format);
     *task = (struct disk_task){.store = w,
+                               .has_new_head = w->has_new_head,
                                .data = (const char *)w->copy.head + w->taken,
                                .bytes = w->copy.head->end - w->taken,
                                .number = ++w->batches,
@@ -655,6 +661,8 @@ static int run_batch(struct disk_task *task)
         return EIO;
     if (task->compacts)
         error = disk_log_create(&w->log, w->disk, &w->copy, w->store.lazy);
+    else if (task->has_new_head)
+        error = disk_log_replace_head(w->disk, &w->copy);
     if (error == 0)
         error = disk_log_reserve(&w->log, w->disk, file, batch_bytes, w->sizes.ahead);
     task->almost_full = is_full(error) && disk_log_fits(&w->log, batch_bytes);
@@ -723,6 +731,7 @@ static enum disk_news end_batch(struct disk_store *w, const struct disk_task *ta
     if (task->error != 0)
         return DISK_BROKEN;
     w->taken += task->bytes;
+    w->has_new_head = false;
     atomic_store(&w->progress.safe, task->number);
     list_each (link, &w->over) {
         struct disk_body *body = list_entry(link, struct disk_body, list);

@@ -29,7 +29,8 @@ struct entry_part {
 };
 
 enum {
-    PART_HAS_ELASTIC_SPEC = 8 /* struct entry_elastic_spec */
+    PART_HAS_ELASTIC_SPEC = 8, /* struct entry_elastic_spec */
+    PART_HOLDS_WEIGHTS = 16    /* since format 11 */
 };
 
 struct entry_elastic_spec { /* followed by the settings */
@@ -42,7 +43,8 @@ struct entry_elastic_spec { /* followed by the settings */
 
 enum {
     NODE_AUXILIARY = 1,
-    NODE_LOSS = 2
+    NODE_LOSS = 2,
+    NODE_TABLE = 4 /* `expected` has the node's `rows` */
 };
 
 struct entry_node { /* followed by the shape and the name */
@@ -83,7 +85,7 @@ struct entry_push { /* followed by the terms and a small body; also a blob */
 struct entry_term {
     uint64_t offset;
     uint32_t node;
-    uint32_t dtype;
+    uint32_t dtype_and_length; /* the dtype in the low byte */
 };
 
 struct entry_sums { /* followed by the counts and small sums; residuals have no counts */
@@ -179,7 +181,8 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
                               .retain_rounds = rules->retain_rounds,
                               .error_feedback = rules->error_feedback,
                               .internal = spec->internal,
-                              .flags = spec->has_elastic_spec ? PART_HAS_ELASTIC_SPEC : 0u,
+                              .flags = (spec->has_elastic_spec ? PART_HAS_ELASTIC_SPEC : 0u) |
+                                       (rules->holds_weights ? PART_HOLDS_WEIGHTS : 0u),
                               .number = spec->number,
                               .n_nodes = spec->n_nodes};
     put_bytes(room, &part, sizeof part);
@@ -190,8 +193,9 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
         struct entry_node node = {.dtype = n->dtype,
                                   .requires_grad = n->requires_grad,
                                   .flags = (n->auxiliary ? NODE_AUXILIARY : 0) |
-                                           (n->is_loss ? NODE_LOSS : 0),
-                                  .expected = n->expected,
+                                           (n->is_loss ? NODE_LOSS : 0) |
+                                           (n->rows > 0 ? NODE_TABLE : 0),
+                                  .expected = n->rows > 0 ? n->rows : n->expected,
                                   .ndim = (uint32_t)n->ndim};
         put_bytes(room, &node, sizeof node);
         put_bytes(room, n->shape, n->ndim * sizeof *n->shape);
@@ -255,7 +259,8 @@ static void put_push(struct entry_room *room, const struct record *record)
     for (uint32_t i = 0; terms != NULL && i < n_terms; i++)
         terms[i] = (struct entry_term){.offset = record->push.terms[i].offset,
                                        .node = record->push.terms[i].node,
-                                       .dtype = (uint32_t)record->push.terms[i].dtype};
+                                       .dtype_and_length = (uint32_t)record->push.terms[i].dtype |
+                                                           record->push.terms[i].length << 8};
     if (push->offset == IN_ENTRY)
         put_bytes(room, record->push.body, body_bytes);
 }
@@ -422,6 +427,12 @@ bool entry_is_checkpoint_part(const struct entry *entry)
     return entry->bytes >= sizeof *part && (part->flags & PART_HAS_ELASTIC_SPEC) != 0;
 }
 
+bool entry_part_holds_weights(const struct entry *entry)
+{
+    const struct entry_part *part = (const void *)entry;
+    return entry->bytes >= sizeof *part && (part->flags & PART_HOLDS_WEIGHTS) != 0;
+}
+
 void entry_part_sizes(const struct entry *entry, uint32_t *retain_rounds, uint32_t *world_size)
 {
     const struct entry_part *part = (const void *)entry;
@@ -505,7 +516,8 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                       .shape = shape,
                                       .ndim = node->ndim,
                                       .requires_grad = node->requires_grad != 0,
-                                      .expected = node->expected,
+                                      .expected = node->flags & NODE_TABLE ? 0 : node->expected,
+                                      .rows = node->flags & NODE_TABLE ? node->expected : 0,
                                       .auxiliary = (node->flags & NODE_AUXILIARY) != 0,
                                       .is_loss = (node->flags & NODE_LOSS) != 0};
     }
@@ -524,7 +536,8 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                          .non_finite = (enum non_finite)part->non_finite,
                                          .retain_rounds = part->retain_rounds,
                                          .durability = DURABILITY_SERVER,
-                                         .error_feedback = part->error_feedback != 0}};
+                                         .error_feedback = part->error_feedback != 0,
+                                         .holds_weights = (part->flags & PART_HOLDS_WEIGHTS) != 0}};
     record->spec = spec;
     const uint64_t *uid = get_bytes(rest, sizeof *uid);
     if (uid == NULL)
@@ -590,8 +603,10 @@ static const char *read_push(struct entry_rest *rest, struct arena *scratch, str
     if (terms == NULL)
         return no_scratch;
     for (size_t i = 0; i < push->n_terms; i++)
-        terms[i] = (struct term){
-            .offset = from[i].offset, .node = from[i].node, .dtype = (enum dtype)from[i].dtype};
+        terms[i] = (struct term){.offset = from[i].offset,
+                                 .node = from[i].node,
+                                 .dtype = (enum dtype)(from[i].dtype_and_length & 0xff),
+                                 .length = from[i].dtype_and_length >> 8};
     record->push.terms = terms;
     const struct entry_tensors tensors = {push->offset, push->hash, push->body_bytes};
     if (push->body_bytes > PUSH_INLINE_BYTES || push->offset != IN_ENTRY)

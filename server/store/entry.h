@@ -43,6 +43,7 @@ const char *entry_job(const struct entry *entry);
 
 /* True if the part of a RECORD_PART has the checkpoints of an elastic job. */
 bool entry_is_checkpoint_part(const struct entry *entry);
+bool entry_part_holds_weights(const struct entry *entry);
 
 /* Two numbers of a part's entry. 0: the entry is too short. */
 void entry_part_sizes(const struct entry *entry, uint32_t *retain_rounds, uint32_t *world_size);

@@ -53,6 +53,12 @@ MUST_USE enum code state_log_create(struct state_log *log, uint64_t room, struct
 /* Checks the head that was read from the disk to log->head. */
 MUST_USE enum code state_log_accept_head(const struct state_log *log, struct error *error);
 
+/* The oldest format in which a log can have this record. */
+uint32_t state_log_format_of(const struct record *record);
+
+/* Returns true if that has changed the head. */
+bool state_log_raise_format(struct state_log *log, uint32_t format);
+
 /* Does nothing if the log is closed. */
 void state_log_close(struct state_log *log);
 

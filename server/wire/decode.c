@@ -39,6 +39,7 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
             .expected = node->expected,
             .auxiliary = node->auxiliary,
             .is_loss = node->loss,
+            .rows = node->rows,
             .rounding = (uint32_t)node->rounding,
         };
     }
@@ -49,6 +50,7 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
         .internal = from->internal,
         .is_elastic = from->elastic,
         .round_bytes = from->round_bytes,
+        .initial_version = from->initial_version,
         .nodes = nodes,
         .n_nodes = from->n_nodes,
         .rules = {.world_size = from->world_size,
@@ -60,7 +62,8 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
                   .non_finite = (enum non_finite)FIELD(from, non_finite, (int)NON_FINITE_REJECT),
                   .durability = (enum durability)FIELD(from, durability, (int)DURABILITY_SERVER),
                   .retain_rounds = from->retain_rounds,
-                  .error_feedback = from->error_feedback},
+                  .error_feedback = from->error_feedback,
+                  .holds_weights = from->holds_weights},
         .chunks = from->chunks,
         .n_chunks = from->n_chunks,
         .has_elastic_spec = from->elastic_spec != NULL,
@@ -216,6 +219,8 @@ static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *m
         .after = from->after,
         .n_after = from->n_after,
         .promises_goodbye = from->promises_goodbye,
+        .is_initial = from->initial,
+        .first_element = from->first_element,
         .has_hold = from->has_hold_ms,
         .hold_ms = from->hold_ms,
         .has_checksum = from->has_body_checksum,
@@ -238,9 +243,16 @@ static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *m
     return CODE_OK;
 }
 
-static void decode_pull(const Gradfold__V1__Request *message, bool can_share, struct decoded *to)
+static enum code decode_pull(struct arena *arena, const Gradfold__V1__Request *message,
+                             bool can_share, struct decoded *to, struct error *error)
 {
     const Gradfold__V1__Pull *from = message->pull;
+    struct row_ids *rows = arena_alloc(arena, from->n_rows * sizeof *rows);
+    if (!rows)
+        return refuse_header_size(error);
+    for (size_t i = 0; i < from->n_rows; i++)
+        rows[i] =
+            (struct row_ids){from->rows[i]->index, from->rows[i]->ids.data, from->rows[i]->ids.len};
     to->pull = (struct pull_offer){
         .job = text_or_empty(from->job),
         .part = text_or_empty(from->part),
@@ -253,6 +265,8 @@ static void decode_pull(const Gradfold__V1__Request *message, bool can_share, st
         .as_list = from->as_list,
         .skip = message->skip,
         .origin = from->origin,
+        .rows = rows,
+        .n_rows = from->n_rows,
         .has_blob = from->blob != NULL,
         .blob = decode_blob(from->blob),
     };
@@ -262,6 +276,7 @@ static void decode_pull(const Gradfold__V1__Request *message, bool can_share, st
                                          .worker = from->own_push->worker,
                                          .has_conflict = from->own_push->has_conflict};
     to->event.ask = &to->pull;
+    return CODE_OK;
 }
 
 static void decode_close_round(const Gradfold__V1__CloseRound *from, struct decoded *to)
@@ -490,8 +505,7 @@ enum code decode_request(struct arena *arena, const Gradfold__V1__Request *messa
         return decode_push(arena, message, body_bytes, buffers, to, error);
     case GRADFOLD__V1__REQUEST__OP_PULL:
         event->kind = EVENT_PULL;
-        decode_pull(message, buffers != NULL, to);
-        return CODE_OK;
+        return decode_pull(arena, message, buffers != NULL, to, error);
     case GRADFOLD__V1__REQUEST__OP_CLOSE_ROUND:
         event->kind = EVENT_CLOSE_ROUND;
         decode_close_round(message->close_round, to);

@@ -11,6 +11,7 @@
 #include "core/elastic/tombstones.h"
 #include "core/requests/pull.h"
 #include "core/rounds/round.h"
+#include "core/rounds/weights.h"
 #include "proto/descriptors.h"
 #include "proto/tensor_list.h"
 
@@ -53,6 +54,8 @@ static void encode_node(const struct node *node, Gradfold__V1__Node *to)
     SET(to, requires_grad, node->requires_grad);
     SET(to, expected, node->expected);
     SET(to, auxiliary, node->auxiliary);
+    if (node->rows > 0)
+        SET(to, rows, node->rows);
     if (node->is_loss)
         SET(to, loss, true);
     if (node->rounding != ROUNDING_OFF)
@@ -149,6 +152,12 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
     SET(spec, durability, (Gradfold__V1__Durability)rules->durability);
     gradfold__v1__job_status__init(to);
     SET(to, job_id, part->uid);
+    if (rules->holds_weights)
+        SET(spec, holds_weights, true);
+    if (part->weights)
+        SET(to, version, weights_version(part));
+    if (part->overflowed)
+        SET(to, overflowed, (uint32_t)(part->overflowed - part->tape.nodes));
     to->spec = spec;
     to->rounds = rounds;
     list_each (link, &part->rounds) {
@@ -261,7 +270,8 @@ static bool encode_pull(struct arena *arena, const struct pull *pull, const stru
     SET(to, job_id, pull->part->uid);
     SET(to, state, (Gradfold__V1__RoundState)pull->state);
     if (!view) {
-        if (*body_bytes >= DEFAULT_CONTINUE_BYTES_MIN)
+        /* The rest of a reply with weights could be of a later version. */
+        if (*body_bytes >= DEFAULT_CONTINUE_BYTES_MIN && !pull->part->rules.holds_weights)
             SET(to, origin, pull_origin(pull));
         if (pull->skip > 0)
             SET(to, skip, pull->skip);

@@ -36,6 +36,7 @@
 
 #include "core/requests/checkpoint_push.h"
 #include "core/requests/in_place.h"
+#include "core/requests/initial_weights.h"
 #include "core/requests/intake.h"
 #include "core/requests/pull.h"
 #include "core/requests/push_check.h"
@@ -51,6 +52,7 @@
 #include "core/rounds/round.h"
 #include "core/rounds/slots.h"
 #include "core/rounds/sources.h"
+#include "core/rounds/weights.h"
 #include "core/state.h"
 
 static enum code check_body(const struct intake *intake, struct error *error)
@@ -67,11 +69,12 @@ static enum code check_body(const struct intake *intake, struct error *error)
                              push->digest.checksum);
     }
     if (check->non_finite) {
+        const uint64_t first = check->bad_node == push->terms[0].node ? push->first_element : 0;
         const char *name = push->part->tape.nodes[check->bad_node].name;
         return error_set(error, CODE_NON_FINITE,
                          "node %" PRIu32 ": element %" PRIu64 " is NaN or infinite%s%s%s",
-                         check->bad_node, check->bad_index, name[0] == '\0' ? "" : " ('", name,
-                         name[0] == '\0' ? "" : "')");
+                         check->bad_node, first + check->bad_index, name[0] == '\0' ? "" : " ('",
+                         name, name[0] == '\0' ? "" : "')");
     }
     return CODE_OK;
 }
@@ -88,7 +91,7 @@ static enum code check_complete_push(const struct core *core, const struct intak
     slots_forget_offered((*round)->slots, push->terms, push->n_terms);
     if (code != CODE_OK)
         return code;
-    if (check_body(intake, error) != CODE_OK)
+    if (check_body(intake, error) != CODE_OK || tables_check_push(*round, push, error) != CODE_OK)
         return error->code;
     if ((*round)->keys.count >= LIMIT_PUSHES_PER_ROUND)
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
@@ -179,6 +182,19 @@ static void answer_repeated(struct core *core, struct update *update, struct pee
     push_end(core, push);
 }
 
+static void take_initial_weights(struct core *core, struct update *update, struct peer *peer)
+{
+    struct push *push = peer->intake.push;
+    struct reply *reply = reply_to_push(peer, push);
+    if (check_body(&peer->intake, &reply->error) == CODE_OK &&
+        initial_take_push(core, push, &reply->error) == CODE_OK) {
+        reply->verdict = VERDICT_ACCEPTED;
+        reply->round = push->round_number;
+    }
+    reply_send(core, update, &peer->intake.action, reply);
+    intake_end(core, peer);
+}
+
 /* The store has no copy of the body. The push waits in place, or is granted again for that copy. */
 static void hold_or_store(struct core *core, struct intake *intake)
 {
@@ -202,6 +218,8 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
         blob_push_complete(core, update, event->peer);
     else if (push->repeats)
         answer_repeated(core, update, event->peer);
+    else if (push->is_initial)
+        take_initial_weights(core, update, event->peer);
     else if (push->is_unstored)
         hold_or_store(core, intake);
     else

@@ -4,12 +4,14 @@
 
 #include "core/elastic/elastic_job.h"
 #include "core/requests/delete_job.h"
+#include "core/requests/initial_weights.h"
 #include "core/requests/runs.h"
 #include "core/rounds/admission.h"
 #include "core/rounds/jobs.h"
 #include "core/rounds/memory.h"
 #include "core/rounds/part.h"
 #include "core/rounds/recording.h"
+#include "core/rounds/weights.h"
 #include "core/state.h"
 
 void core_draft(const struct part_spec *spec, struct draft *draft)
@@ -79,7 +81,7 @@ static enum code check_node_sizes(const struct core *core, const struct part *pa
                                   struct error *error)
 {
     for (const struct node *n = part->tape.nodes; n < part->tape.nodes + part->tape.size; n++)
-        if (n->requires_grad && exceeds_one_push(core, part, n->bytes))
+        if (n->requires_grad && n->rows == 0 && exceeds_one_push(core, part, n->bytes))
             return error_set(error, CODE_TOO_LARGE,
                              "node %td '%.60s' has %" PRIu64 " bytes, and a push at most %" PRIu64
                              ". Divide the tensor, or raise GRADFOLDD_MAX_BODY_BYTES",
@@ -100,15 +102,17 @@ static enum code create_part(struct core *core, const struct event *event, const
     if (check_node_sizes(core, part, error) != CODE_OK)
         return error->code;
     /* Each worker then needs several pushes, which a quorum makes the server hold. */
-    const bool must_hold = part_has_quorum(part) && exceeds_one_push(core, part, part->grads_bytes);
+    const bool must_hold = part_has_quorum(part) && !part->has_tables &&
+                           exceeds_one_push(core, part, part->grads_bytes);
     if (must_hold)
         admission_note_holding(part);
     if (admission_check(core, job, part, &part->needs, reply) != CODE_OK)
         return error->code;
     if (record_check_room(core, part, error) != CODE_OK)
         return error->code;
-    if (parts_add(core, event->spec->job, part, core->parts_made + 1, part->placement.first_step,
-                  event->now_ms, error) != CODE_OK)
+    const uint64_t first_round = most(part->placement.first_step, event->spec->initial_version);
+    if (parts_add(core, event->spec->job, part, core->parts_made + 1, first_round, event->now_ms,
+                  error) != CODE_OK)
         return error->code;
     event->draft->part = NULL;
     if (part->kind == PART_CHECKPOINT)
@@ -128,6 +132,8 @@ static enum code create_part(struct core *core, const struct event *event, const
         part->elastic->is_replica = true;
         elastic_job_record(core, part->elastic);
     }
+    if (part->rules.holds_weights)
+        initial_begin(core, part, event->peer);
     admission_collect(core, part);
     job_use(core, event->peer, part->job);
     job_watch(core, part->job);
@@ -213,6 +219,21 @@ static void make_way(struct core *core, const struct event *event, struct update
     event->peer->worker.presence.placement = draft->placement.id;
 }
 
+/* A new training must not take an old model for its own. part may be NULL. */
+static enum code check_weights_are_in_use(const struct core *core, const struct part *part,
+                                          struct error *error)
+{
+    if (part == NULL || part->weights == NULL || part->job->ended_ms == 0 ||
+        !job_is_gone(core, part->job))
+        return CODE_OK;
+    return error_set(
+        error, CODE_ALREADY_EXISTS,
+        "cannot create job '%.60s': it has ended, and holds version %" PRIu64
+        " of its weights, which can be pulled and exported. For a new training, choose "
+        "a different name, or delete the job with `gradfoldctl delete %.60s`",
+        part->job->name, weights_version(part), part->job->name);
+}
+
 void jobs_create(struct core *core, const struct event *event, struct update *update,
                  struct reply *reply)
 {
@@ -225,6 +246,10 @@ void jobs_create(struct core *core, const struct event *event, struct update *up
             return;
     }
     make_way(core, event, update);
+    initial_expire(core, update, parts_find(core, spec->job, spec->name));
+    if (check_weights_are_in_use(core, parts_find(core, spec->job, spec->name), &reply->error) !=
+        CODE_OK)
+        return;
     struct job *job = core_find_job(core, spec->job);
     struct part *known = job == NULL ? NULL : job_find_part(job, spec->name);
     if (job == NULL)

@@ -16,6 +16,7 @@
 #include "core/rounds/results.h"
 #include "core/rounds/round.h"
 #include "core/rounds/seats.h"
+#include "core/rounds/weights.h"
 #include "core/state.h"
 
 void part_refuse_waiting(struct core *core, struct update *update, struct part *part,
@@ -55,6 +56,9 @@ void remove_part(struct core *core, struct part *part)
         if (round->batch == NULL && !round->storing)
             round_free(core, round);
     }
+    results_retire(core, part->weights);
+    part->weights = NULL;
+    part->loader = NULL;
     results_free_spare(core, part);
     interrupted_end_all(core, part);
     list_append(&core->deleted_parts, &part->link);
@@ -109,9 +113,18 @@ static bool may_abandon(const struct elastic_job *elastic)
 void remove_job_request(struct core *core, const struct event *event, struct update *update,
                         struct reply *reply)
 {
-    const struct part *named = parts_need(core, event->job, event->part, reply);
+    struct part *named = parts_need(core, event->job, event->part, reply);
     if (named == NULL)
         return;
+    if (event->abandons && named->loader == event->peer) {
+        remove_part_in_use(core, update, named, "its creator could not send the initial weights");
+        return;
+    }
+    if (named->rules.holds_weights && event->peer->is_no_admin && !event->when_needed) {
+        error_set(&reply->error, CODE_PERMISSION_DENIED,
+                  "cannot delete weights of job '%.200s': that needs an admin's token", event->job);
+        return;
+    }
     const struct elastic_job *elastic = named->job->elastic;
     /* The worker leaves even if it is refused, so that the last of several failing workers is
      * alone. Otherwise each of them would keep the others from abandoning the job. */
@@ -146,6 +159,9 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
 void remove_unstarted_jobs(struct core *core)
 {
     core->is_just_restored = false;
+    list_each (link, &core->parts) /* its creator will send the weights again */
+        if (weights_are_loading(list_entry(link, struct part, link)))
+            remove_part(core, list_entry(link, struct part, link));
     list_each (link, &core->jobs) {
         const struct elastic_job *elastic = list_entry(link, struct job, link)->elastic;
         if (elastic != NULL && !elastic_job_has_begun(elastic))

@@ -35,7 +35,7 @@ static bool can_continue(const struct core *core, const struct intake *intake)
     if (intake->state != INTAKE_GRANTED && !push->has_arrived)
         return false;
     /* A body in shared memory is not sent, and the body of a repeat is not kept. */
-    const bool stages_sent_bytes = push->sources == NULL && !push->repeats;
+    const bool stages_sent_bytes = push->sources == NULL && !push->repeats && !push->is_initial;
     const bool is_blob = push->part->elastic != NULL;
     return stages_sent_bytes && !is_blob && push->body_bytes >= core->config.continue_bytes_min;
 }

@@ -10,6 +10,7 @@
 #include "core/elastic/checkpoint.h"
 #include "core/elastic/elastic_job.h"
 #include "core/elastic/saves.h"
+#include "core/requests/pulled_copy.h"
 #include "core/requests/reply.h"
 #include "core/rounds/admission.h"
 #include "core/rounds/jobs.h"
@@ -17,11 +18,16 @@
 #include "core/rounds/results.h"
 #include "core/rounds/round.h"
 #include "core/rounds/seats.h"
+#include "core/rounds/weights.h"
 #include "core/state.h"
 
 /* The keys of round.awaited are the ids of nodes, and these two. */
 #define AWAITS_WORKERS (UINT64_MAX - 1) /* absent workers, or those that repeat a finished run */
 #define AWAITS_CHECK   UINT64_MAX       /* pull_answer_woken() */
+
+enum {
+    CLOSING_WAIT_MS = 60 * 1000 /* even a pull that waits for no worker waits so long for a fold */
+};
 
 static uint32_t node_at(const struct pull *pull, size_t i)
 {
@@ -30,6 +36,8 @@ static uint32_t node_at(const struct pull *pull, size_t i)
 
 const struct node *pull_node(const struct pull *pull, size_t i)
 {
+    if (pull->copy != NULL)
+        return &pull->copy->nodes[i].node;
     return pull->blob != NULL ? &pull->blob->node : &pull->part->tape.nodes[node_at(pull, i)];
 }
 
@@ -44,10 +52,16 @@ void pull_gradient(const struct pull *pull, size_t i, struct gradient *gradient)
         gradient->contributions = gradient->weight = 1;
         gradient->data = pull->fetch.data != NULL ? pull->fetch.data : pull->blob->push->body;
     }
-    if (results == NULL || results->nodes[id].contributions == 0)
+    if (pull->part->rules.holds_weights) /* clients take a sum without contributions for zero */
+        gradient->contributions = gradient->weight = 1;
+    else if (results != NULL) {
+        gradient->contributions = results->nodes[id].contributions;
+        gradient->weight = results->nodes[id].weight;
+    }
+    if (pull->copy != NULL)
+        gradient->data = pull->copy->data + node->offset;
+    if (results == NULL || gradient->contributions == 0)
         return;
-    gradient->contributions = results->nodes[id].contributions;
-    gradient->weight = results->nodes[id].weight;
     gradient->data = results->data + node->offset;
     if (results->segment != NULL)
         gradient->offset = (uint64_t)(gradient->data - results->segment->data);
@@ -74,7 +88,7 @@ uint64_t pull_origin(const struct pull *pull)
 static uint64_t pull_skip(const struct pull *pull, const struct pull_offer *ask)
 {
     uint64_t bytes = 0;
-    if (ask->skip == 0 || ask->origin != pull_origin(pull))
+    if (ask->skip == 0 || ask->origin != pull_origin(pull) || pull->part->rules.holds_weights)
         return 0;
     for (size_t i = 0; i < pull->n_nodes; i++)
         bytes += pull_node(pull, i)->bytes;
@@ -123,6 +137,7 @@ void pull_end(struct core *core, struct pull *pull, bool view_lost)
     if (pull->view && pull->results != NULL)
         results_end_view(core, pull->results, view_lost);
     results_unref(core, pull->results);
+    pulled_copy_free(core, pull->part, pull->copy);
     blob_unref(core, pull->blob);
     if (pull->fetch.data != NULL) {
         pool_give(&core->memory.pool, pull->fetch.data, pull->fetch.bytes);
@@ -165,6 +180,8 @@ static bool pull_ready(struct pull *pull, const struct round *round)
         return false;
     if (round->state == ROUND_CLOSED)
         return true;
+    if (round->part->rules.holds_weights)
+        return false;
     while (pull->ready < pull->n_nodes && has_final_sum(round, node_at(pull, pull->ready)))
         pull->ready++;
     return pull->ready == pull->n_nodes;
@@ -189,7 +206,10 @@ static void take_sums(struct core *core, struct pull *pull, const struct round *
     heap_remove(&core->pull_deadlines, &pull->deadline);
     pull->round = NULL;
     key_tree_remove(&pull->awaited);
-    pull->results = round->results;
+    if (pull->copy != NULL) /* no fold runs, because the pull has waited for all closing rounds */
+        pulled_copy_fill(pull->copy, round->part);
+    else
+        pull->results = round->part->rules.holds_weights ? round->part->weights : round->results;
     results_ref(pull->results);
     if (pull->view)
         pull->view = results_begin_view(core, pull->results);
@@ -205,7 +225,7 @@ static bool is_mean_of_nothing(const struct pull *pull)
     const struct part *part = pull->part;
     bool has_sums = false;
     if (part->kind != PART_PLAIN || part->rules.reduction != REDUCTION_MEAN ||
-        pull->state != ROUND_CLOSED)
+        pull->state != ROUND_CLOSED || part->rules.holds_weights)
         return false;
     for (size_t i = 0; i < part->tape.size; i++) {
         if (pull->results != NULL && pull->results->nodes[i].contributions > 0)
@@ -240,7 +260,8 @@ static uint64_t answer_pull(struct core *core, struct update *update, struct pul
         refuse_pull(core, update, pull);
         return pull->numbers + NUMBERS_PER_PULL;
     }
-    for (size_t i = 0; i < pull->n_nodes && pull->results != NULL; i++) {
+    const bool has_sums = pull->results != NULL && !pull->part->rules.holds_weights;
+    for (size_t i = 0; i < pull->n_nodes && has_sums; i++) {
         const uint32_t id = node_at(pull, i);
         if (!pull->results->nodes[id].out_of_range)
             continue;
@@ -331,6 +352,11 @@ static void explain_timeout(const struct round *round, struct error *error)
 {
     const uint32_t world_size = round->part->rules.world_size;
     char missing[64] = "";
+    if (weights_are_loading(round->part)) {
+        error_set(error, CODE_DEADLINE_EXCEEDED,
+                  "cannot pull: the initial weights have not arrived in time");
+        return;
+    }
     if (round->part->starved_ms != 0) {
         error_set(error, CODE_DEADLINE_EXCEEDED,
                   "cannot pull round %" PRIu64 ": it has not closed in time; " PART_LACKS_MEMORY,
@@ -399,12 +425,38 @@ static bool wants_own_round(const struct part *part, const struct event *event,
     return is_worker || newest_closed == NULL || own->round >= newest_closed->number;
 }
 
+static bool has_pushed_to_open_round(const struct part *part, const struct event *event)
+{
+    const uint64_t open = round_open(part)->number;
+    if (event->ask->own.exists && event->ask->own.round == open)
+        return true;
+    list_each (link, &event->peer->seats) { /* the client may not know the round of its push yet */
+        const struct seat *seat = list_entry(link, struct seat, link);
+        if (seat->part == part && seat->round == open)
+            return true;
+    }
+    return false;
+}
+
+/* A version that has the round of the pull, or else the client's last push, and all rounds that have
+ * begun to close. */
+static uint64_t asked_version(const struct part *part, const struct event *event)
+{
+    const struct round *open = round_open(part);
+    const uint64_t newest = round_before(open) != NULL ? open->number - 1 : open->number;
+    if (event->ask->has_round)
+        return most(event->ask->round, newest);
+    return has_pushed_to_open_round(part, event) ? open->number : newest;
+}
+
 /* Without a number: the round of the client's own push, or the newest closed round, or else the
  * first that will be closed. */
 static struct round *asked_round(const struct part *part, const struct event *event,
                                  struct error *error)
 {
     const struct pull_offer *ask = event->ask;
+    if (part->rules.holds_weights)
+        return round_need(part, asked_version(part, event), "pull", error);
     if (ask->has_round)
         return round_need(part, ask->round, "pull", error);
     struct round *closed = round_newest_closed(part);
@@ -456,10 +508,18 @@ static struct pull *pull_create(struct part *part, const struct pull_offer *ask)
     return pull;
 }
 
+/* The older version of weights is gone while a round closes. */
+static uint64_t wait_ms_for(const struct pull_offer *ask, const struct round *round)
+{
+    if (ask->wait_ms == 0 && round->part->rules.holds_weights && round->state == ROUND_CLOSING)
+        return CLOSING_WAIT_MS;
+    return least(ask->wait_ms, LIMIT_TIME_MS);
+}
+
 static void wait_for_round(struct core *core, const struct event *event, struct pull *pull,
                            struct round *round)
 {
-    uint64_t wait_ms = event->ask->wait_ms < LIMIT_TIME_MS ? event->ask->wait_ms : LIMIT_TIME_MS;
+    const uint64_t wait_ms = wait_ms_for(event->ask, round);
     pull->round = round;
     list_append(&round->pulls, &pull->link);
     note_awaited(pull);
@@ -492,7 +552,7 @@ static enum code check_wait(const struct event *event, struct pull *pull, const 
                          RUN_HAS_OTHER_PUSHES, name);
     if (event->ask->wait_ms == 0 && explain_reuse(pull, round))
         return error->code;
-    if (event->ask->wait_ms == 0)
+    if (wait_ms_for(event->ask, round) == 0)
         return error_set(error, CODE_DEADLINE_EXCEEDED,
                          "cannot pull round %" PRIu64 ": it is not closed, and wait_ms is 0",
                          round->number);
@@ -704,7 +764,9 @@ void pull_ask(struct core *core, const struct event *event, struct update *updat
         reply_send(core, update, &update->action, reply);
         return;
     }
-    job_use(core, event->peer, part->job);
+    /* Whoever only reads the result of a training is no worker that keeps the job's name open. */
+    if (!part->rules.holds_weights || part->job->ended_ms == 0)
+        job_use(core, event->peer, part->job);
     struct pull *pull = pull_create(part, event->ask);
     if (pull == NULL) {
         error_set(&reply->error, CODE_RESOURCE_EXHAUSTED, "cannot pull: memory is exhausted");
@@ -712,7 +774,10 @@ void pull_ask(struct core *core, const struct event *event, struct update *updat
         return;
     }
     pull->reply = *reply;
-    if (pull_ready(pull, round)) {
+    if (pulled_copy_new(core, part, event->ask, &pull->copy, &pull->reply.error) != CODE_OK) {
+        error_prefix(&pull->reply.error, "cannot pull: ");
+        refuse_pull(core, update, pull);
+    } else if (pull_ready(pull, round)) {
         take_sums(core, pull, round);
         answer_pull(core, update, pull);
     } else if (check_wait(event, pull, round, &pull->reply.error) == CODE_OK) {

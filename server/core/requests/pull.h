@@ -15,12 +15,13 @@ struct pull {
     struct round *round;       /* the round that the pull waits for; NULL: none */
     /* The sums, with a reference; NULL: not answered, or all sums are zero. */
     struct results *results;
-    struct blob *blob;      /* the answer in place of sums, with a reference; NULL: none */
-    uint64_t number;        /* number of the round whose sums are the answer */
-    enum round_state state; /* CLOSED; OPEN: the nodes were complete before the round closed */
-    bool all;               /* the pull asks for all nodes, ascending */
-    bool view;              /* the client can map a segment; once answered: it has a view */
-    bool as_list;           /* the client reads a TensorList: a copy of pull_offer.as_list */
+    struct blob *blob;        /* the answer in place of sums, with a reference; NULL: none */
+    struct pulled_copy *copy; /* the answer in place of `results`; NULL: none */
+    uint64_t number;          /* number of the round whose sums are the answer */
+    enum round_state state;   /* CLOSED; OPEN: the nodes were complete before the round closed */
+    bool all;                 /* the pull asks for all nodes, ascending */
+    bool view;                /* the client can map a segment; once answered: it has a view */
+    bool as_list;             /* the client reads a TensorList: a copy of pull_offer.as_list */
     size_t n_nodes;
     size_t ready;            /* number of leading nodes that have a final sum */
     uint64_t skip;           /* bytes at the beginning of the sums that are not sent */

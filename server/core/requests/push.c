@@ -18,14 +18,15 @@
  *   3     the connection is lost                    the push is not added
  *   3     the job is deleted, or the server stops   the push is refused
  *
- * The first half of this file is the plain push. take_offer() passes six other cases to the second:
+ * The first half of this file is the plain push. take_offer() passes seven other cases to the second:
  *
  *   partial sum     offer_partial_sum()    the sum of some micro-batches of an elastic job
  *   shared memory   offer_shared_body()    the body is copied from the client's memory, or is lent
  *   in-place fold   in_place_join()        a final push is added without a copy
  *   resumed body    offer_resumed_body()   the first bytes came on a connection that was lost
  *   repeat          offer_repeat()         the idempotency key is used, so nothing is added
- *   blob            offer_blob()           a block of a checkpoint, which belongs to no round */
+ *   blob            offer_blob()           a block of a checkpoint, which belongs to no round
+ *   initial weights offer_initial()        a piece of the values with which a part begins */
 #include "core/requests/push.h"
 
 #include <inttypes.h>
@@ -35,6 +36,7 @@
 #include "core/requests/checkpoint_push.h"
 #include "core/requests/close_round.h"
 #include "core/requests/in_place.h"
+#include "core/requests/initial_weights.h"
 #include "core/requests/interrupted.h"
 #include "core/requests/push_check.h"
 #include "core/requests/reply.h"
@@ -47,6 +49,7 @@
 #include "core/rounds/pushes.h"
 #include "core/rounds/sources.h"
 #include "core/rounds/traces.h"
+#include "core/rounds/weights.h"
 #include "core/state.h"
 #include "fold/packed.h"
 
@@ -68,6 +71,7 @@ static enum code offer_resumed_body(struct core *core, struct offer_check *check
 static enum code offer_repeat(struct core *core, struct offer_check *check,
                               const struct idempotency_key *used);
 static enum code offer_blob(struct core *core, struct offer_check *check);
+static enum code offer_initial(struct core *core, struct offer_check *check);
 
 /* -- The probe -- */
 
@@ -114,7 +118,8 @@ static enum code make_probe(struct core *core, const struct event *event, struct
                          "the push has %zu tensors; the limit is %d", offer->n_contributions,
                          LIMIT_NODES);
     job_use(core, event->peer, part->job);
-    traces_heard(part, event->peer, offer->worker, event->now_ms);
+    if (!offer->is_initial)
+        traces_heard(part, event->peer, offer->worker, event->now_ms);
     event->peer->owes_goodbye |= offer->promises_goodbye;
     if (offer->has_round)
         round_make_way_for(core, part, offer->round);
@@ -125,6 +130,7 @@ static enum code make_probe(struct core *core, const struct event *event, struct
                       .worker = offer->worker,
                       .sequence = offer->sequence,
                       .final = offer->final,
+                      .is_initial = offer->is_initial,
                       .lacks_weight = offer->lacks_weight,
                       .promises_goodbye = offer->promises_goodbye,
                       .hold_until_ms = offer->hold_ms > 0 ? event->now_ms + offer->hold_ms : 0,
@@ -192,15 +198,18 @@ static enum code check_gradients(struct offer_check *check)
     const struct push_offer *offer = check->event->offer;
     struct error *error = &check->reply->error;
     struct push *probe = check->probe;
-    size_t ignored = 0;
+    const struct tape *tape = &probe->part->tape;
+    size_t ignored = 0, n_ids = 0;
     if (scalars_check(offer, error) != CODE_OK)
         return error->code;
-    const size_t n_valid = grad_decide_list(&probe->part->tape, offer->contributions,
-                                            offer->n_contributions, &ignored, error);
+    const size_t n_valid =
+        probe->part->has_tables
+            ? tables_decide_list(tape, offer->contributions, offer->n_contributions, &n_ids, error)
+            : grad_decide_list(tape, offer->contributions, offer->n_contributions, &ignored, error);
     if (check_nodes(check, n_valid) != CODE_OK)
         return error->code;
     probe->ignored = (uint32_t)ignored;
-    probe->n_terms = (uint32_t)(offer->n_contributions - ignored);
+    probe->n_terms = (uint32_t)(offer->n_contributions - ignored - n_ids);
     return CODE_OK;
 }
 
@@ -251,9 +260,13 @@ static void fill_terms(struct push *push, const struct push_offer *offer)
     for (size_t i = 0; i < offer->n_contributions; i++) {
         const struct contribution *c = &offer->contributions[i];
         offset += i > 0 ? contribution_bytes(c - 1) : 0;
-        if (push->part->tape.nodes[c->node].requires_grad)
+        const struct node *node = &push->part->tape.nodes[c->node];
+        const bool has_length = node->rows > 0 || push->is_initial;
+        const bool has_ids = node->rows > 0 && c->dtype == DTYPE_I64;
+        if (node->requires_grad && !has_ids)
             *term++ = (struct term){.push = push,
                                     .offset = offset,
+                                    .length = has_length ? (uint32_t)c->shape[0] : 0,
                                     .node = (uint32_t)c->node,
                                     .dtype = (enum dtype)c->dtype};
     }
@@ -271,9 +284,11 @@ static enum code begin_intake(struct core *core, struct offer_check *check, stru
     const struct part_rules *rules = &push->part->rules;
     must(intake->state == INTAKE_NONE);
     push->is_unstored = in_place_may_save_store(core, push);
-    intake->check = (struct body_check){.reject_non_finite = rules->non_finite == NON_FINITE_REJECT,
-                                        .unrecorded = rules->durability == DURABILITY_MEMORY ||
-                                                      push->is_unstored};
+    intake->check = (struct body_check){
+        .reject_non_finite = rules->non_finite == NON_FINITE_REJECT,
+        .unrecorded =
+            rules->durability == DURABILITY_MEMORY || push->is_unstored || push->is_initial,
+        .is_kept_long = rules->holds_weights && push->part->grads_bytes > LOGGED_WEIGHTS_BYTES_MAX};
     if (push->digest.has_checksum) {
         intake->check.xxh3 = XXH3_createState();
         if (intake->check.xxh3 == NULL) {
@@ -371,6 +386,8 @@ static enum code take_offer(struct core *core, struct offer_check *check)
         return error->code;
     if (offer->has_blob)
         return offer_blob(core, check);
+    if (offer->is_initial)
+        return offer_initial(core, check);
 
     const struct idempotency_key *used = NULL;
     const enum code code = push_check_round(probe->part, probe, &check->round, &used, error);
@@ -675,6 +692,23 @@ static enum code offer_blob(struct core *core, struct offer_check *check)
         return error->code;
     intake->check.reject_non_finite = false; /* the bytes are no numbers */
     staging_wait(core, intake);
+    return CODE_OK;
+}
+
+/* -- Initial weights: see initial_weights.c -- */
+
+static enum code offer_initial(struct core *core, struct offer_check *check)
+{
+    struct error *error = &check->reply->error;
+    if (initial_check_offer(core, check->update, check->event, check->probe, error) != CODE_OK)
+        return error->code;
+    if (check_any_body(check) != CODE_OK)
+        return error->code;
+    if (check->event->offer->skip > 0)
+        return ask_for_new_offer(core, check, 0);
+    if (begin_any_intake(core, check) != CODE_OK)
+        return error->code;
+    staging_wait(core, &check->event->peer->intake);
     return CODE_OK;
 }
 

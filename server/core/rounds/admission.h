@@ -62,3 +62,6 @@ bool job_is_gone(const struct core *core, const struct job *job);
  * or the part is only in memory. A job is expendable if all of its parts are. */
 bool part_is_expendable(const struct core *core, const struct part *part);
 bool job_is_expendable(const struct core *core, const struct job *job);
+
+/* The bytes that are planned for one contribution to the node. */
+uint64_t admission_planned_bytes(const struct node *node);

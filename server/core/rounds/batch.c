@@ -11,7 +11,10 @@
 #include "core/rounds/round.h"
 #include "core/rounds/sources.h"
 #include "core/rounds/traces.h"
+#include "core/rounds/weights.h"
+#include "core/rounds/weights_fold.h"
 #include "core/state.h"
+#include "fold/seeds.h"
 
 enum {
     TASK_BYTES_MIN = 256 * 1024, /* a smaller task costs more than it saves */
@@ -40,6 +43,10 @@ static bool fold_blocks_of(const struct batch *batch, struct fold_item *item, ui
 {
     if (item->out == NULL)
         return accumulator_add(item->sum, &item->terms, block, blocks);
+    if (item->old != NULL) {
+        weights_fold_blocks(batch, item, block, blocks);
+        return true;
+    }
     if (item->feedback.after != NULL) {
         fold_read_with_feedback(&item->rule, &item->feedback, item->sum, &item->terms,
                                 item->contributions, item->elements, item->out, block, blocks);
@@ -85,7 +92,7 @@ static void measure(const struct batch *batch, struct fold_item *item, uint64_t 
     const struct terms *terms = &item->terms;
     const uint32_t *places = batch->places + (terms->tensors - batch->tensors);
     const struct node *nodes = &batch->round->part->tape.nodes[item->node_id];
-    if (!batch->measures || nodes[0].auxiliary)
+    if (!batch->measures || nodes[0].auxiliary || nodes[0].rows > 0)
         return;
     for (uint32_t k = 0; k < item->n_nodes && item->out != NULL; k++) {
         const unsigned char *sum = (unsigned char *)item->out + (nodes[k].offset - nodes[0].offset);
@@ -171,14 +178,15 @@ static struct results *residuals_before(const struct round *round)
     return round_before(round) == NULL ? NULL : round_before(round)->residuals;
 }
 
-/* all: nodes without contributions take part, too, with error feedback. */
+/* all: nodes without contributions take part, too, if they have residuals or weights to copy. */
 static bool takes_part(const struct round *round, uint32_t id, enum batch_purpose purpose, bool all)
 {
     const struct slot *slot = &round->slots[id];
     if (purpose == BATCH_EARLY)
         return slot->first != NULL;
-    return !slot->complete && (slot->eligible + slot->offered > 0 ||
-                               (all && round->part->tape.nodes[id].has_residuals));
+    const struct part *part = round->part;
+    const bool has_past = part->tape.nodes[id].has_residuals || part->rules.holds_weights;
+    return !slot->complete && (slot->eligible + slot->offered > 0 || (all && has_past));
 }
 
 /* The i-th node that may take part: of the complete nodes, or of all. */
@@ -204,6 +212,12 @@ static struct fold_node *fold_nodes_new(const struct round *round, enum batch_pu
             nodes[push->terms[i].node].neighbors += run_continues_in_push(push, i);
     }
     return nodes;
+}
+
+/* The tensors that an item has besides its staged ones. */
+static size_t further_tensors(const struct round *round, const struct slot *slot)
+{
+    return round->part->rules.holds_weights ? seeds_max(slot->weight) : slot->offered;
 }
 
 /* Divides the nodes that take part into items, and counts the items and their tensors. */
@@ -232,7 +246,7 @@ static void plan_items(const struct round *round, enum batch_purpose purpose, bo
         elements = round->part->tape.nodes[id].elements;
         *items += 1;
         const struct slot *slot = &round->slots[id];
-        *tensors += slot->eligible + slot->offered - slot->folded;
+        *tensors += slot->eligible - slot->folded + further_tensors(round, slot);
     }
 }
 
@@ -301,7 +315,7 @@ static void add_item(struct batch *batch, uint32_t id, struct fold_node *first,
     item->nodes = first;
     item->rule = rule;
     for (uint32_t k = 0; k < item->n_nodes; k++)
-        item->elements += node[k].elements;
+        item->elements += node->rows > 0 ? 1 : node[k].elements;
     item->contributions = slot->eligible + slot->offered;
     item->weight = slot->weight;
     item->sum = slot->sum;
@@ -311,7 +325,7 @@ static void add_item(struct batch *batch, uint32_t id, struct fold_node *first,
         item->feedback.after = residuals_of(round->residuals, node);
     if (item->feedback.after != NULL && batch->before != NULL)
         item->feedback.before = residuals_of(batch->before, node);
-    *tensors += item->terms.count + slot->offered;
+    *tensors += item->terms.count + further_tensors(round, slot);
 }
 
 /* Appends the tensors of a push in shared memory to the lists of their items. */
@@ -434,7 +448,8 @@ static void fold_batch(struct core *core, struct update *update, struct batch *b
 static bool ensure_results(struct core *core, struct round *round)
 {
     if (round->results == NULL)
-        round->results = results_new(core, round->part);
+        round->results =
+            (round->part->weights != NULL ? weights_next : results_new)(core, round->part);
     const bool has_residuals = round->part->residuals_bytes > 0;
     if (has_residuals && round->results != NULL && round->residuals == NULL)
         round->residuals = results_new_residuals(core, round->part);
@@ -464,10 +479,13 @@ static bool start_with_nodes(struct core *core, struct update *update, struct ro
                      (items > 0 || round->results != NULL || residuals_before(round) != NULL);
     if (all)
         plan_items(round, purpose, true, nodes, &items, &tensors);
-    if (items == 0)
+    const bool changes_weights = purpose == BATCH_CLOSE && round->part->rules.holds_weights;
+    if (items == 0 || (changes_weights && weights_are_loading(round->part)))
         return true;
     if (purpose != BATCH_EARLY && !ensure_results(core, round))
         return false;
+    if (changes_weights && round->results != round->part->weights)
+        plan_items(round, purpose, true, nodes, &items, &tensors);
     const bool has_sources = purpose == BATCH_IN_PLACE || part_takes_partial_sums(round->part);
     const unsigned tasks_max = most_tasks(core, round->part, purpose);
     struct batch *batch = batch_new(items, tensors, tasks_max, has_sources);
@@ -477,7 +495,7 @@ static bool start_with_nodes(struct core *core, struct update *update, struct ro
     batch->purpose = purpose;
     batch->nodes = nodes;
     if (purpose != BATCH_EARLY)
-        batch->before = residuals_before(round);
+        batch->before = changes_weights ? round->part->weights : residuals_before(round);
     struct tensor *at = batch->tensors;
     for (size_t i = 0; i < n_candidates(round, purpose); i++)
         if (nodes[i].run > 0)
@@ -495,6 +513,10 @@ static bool start_with_nodes(struct core *core, struct update *update, struct ro
         reduce_weights(batch, &batch->items[i]);
         if (batch->items[i].weight > UINT32_MAX) /* the pushes were only checked one by one */
             atomic_store(&batch->failed, true);
+    }
+    if (changes_weights && !weights_fold_prepare(batch, core->config.hash_seed)) {
+        free(batch);
+        return false;
     }
     batch->measures = !round->traces->skips_norms;
     if (round->partial_sums == NULL) /* partial sums give no per-worker norms */
@@ -536,6 +558,8 @@ void batch_drop(struct core *core, struct batch *batch)
 {
     results_unref(core, batch->before);
     batch->round->batch = NULL;
+    for (size_t i = 0; i < batch->n_items && batch->round->part->has_tables; i++)
+        free(batch->items[i].rows);
     free(batch->nodes);
     free(batch);
 }

@@ -29,6 +29,9 @@ struct fold_item {
     struct terms terms;
     void *out;                /* where the sum goes; NULL: it stays in the accumulator */
     struct feedback feedback; /* feedback.after NULL: the node has no error feedback */
+    const unsigned char *old; /* the weights before this round, which can be `out`; NULL: none */
+    size_t n_seeds;           /* tensors behind those of `terms`, which add `old` */
+    struct row_fold *rows;    /* the contributions to a table, which counts as one element; owned */
 };
 
 /* `blocks` blocks, from `block` of `item` on, through the items that follow. */
@@ -67,7 +70,7 @@ struct batch {
     uint64_t measured_max;         /* nodes with more tensors add nothing to the norms of workers */
     uint64_t bytes;                /* bytes of all tensors */
     bool is_small;                 /* folding is faster than handing it to another thread */
-    struct results *before;        /* the residuals of the round before; NULL: none */
+    struct results *before;        /* the residuals or weights of the round before; NULL: none */
     atomic_bool failed;     /* the sums were not stored, or an in-place fold gave a bad sum */
     atomic_bool is_spoiled; /* a lent tensor has changed, so the sums may be wrong */
     bool is_stored_ahead;   /* the store has got ACTION_STORE_AHEAD */

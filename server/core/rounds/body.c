@@ -5,6 +5,7 @@
 
 #include "core/rounds/pushes.h"
 #include "core/rounds/sources.h"
+#include "core/rounds/weights.h"
 #include "fold/packed.h"
 
 enum {
@@ -76,7 +77,7 @@ static void scan(struct body_check *check, const struct push *push)
         const struct node *node = &push->part->tape.nodes[term->node];
         uint64_t end = term->offset + (dtype_has_scales(term->dtype)
                                            ? dtype_scales_bytes(term->dtype, node->elements)
-                                           : node->elements * dtype_size(term->dtype));
+                                           : term_elements(term, node) * dtype_size(term->dtype));
         bool whole = check->received >= end;
         if (term->packed_words > 0)
             whole = scan_packed_term(check, term, node->elements);

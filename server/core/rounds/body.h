@@ -17,9 +17,10 @@ struct body_check {
     uint64_t scanned;  /* bytes that were checked for NaN and infinity */
     uint32_t term;     /* the term that contains the byte at `scanned` */
     bool reject_non_finite;
-    bool unrecorded; /* the store needs no copy of the body */
-    bool not_stored; /* the store had no space for its copy of the body */
-    bool non_finite; /* element bad_index of bad_node is NaN or infinite */
+    bool unrecorded;   /* the store needs no copy of the body */
+    bool is_kept_long; /* the store keeps many such bodies, so they should not be in its log */
+    bool not_stored;   /* the store had no space for its copy of the body */
+    bool non_finite;   /* element bad_index of bad_node is NaN or infinite */
     uint32_t bad_node;
     uint64_t bad_index;
     uint64_t hashed;           /* bytes in `hash`: whole pieces, or the whole body */

@@ -216,6 +216,7 @@ static void add_to_job(struct core *core, struct job *job, struct part *part)
     part->job = job;
     if (part->kind == PART_CHECKPOINT)
         job->elastic = part->elastic;
+    job->holds_weights |= part->rules.holds_weights;
     job->refs++;
     job->n_parts++;
 }

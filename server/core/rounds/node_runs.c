@@ -32,7 +32,7 @@ bool run_continues_in_push(const struct push *push, uint32_t i)
 static bool is_elementwise(const struct node *node)
 {
     return node->elements > 0 && !node->has_residuals && !dtype_has_scales(node->dtype) &&
-           node->rounding == ROUNDING_OFF;
+           node->rounding == ROUNDING_OFF && node->rows == 0;
 }
 
 static bool nodes_are_neighbors(const struct node *before, const struct node *node)

@@ -58,6 +58,7 @@ static bool build_tape(struct part *part, const struct part_spec *spec)
                            .is_loss = s->is_loss,
                            .rounding = (uint8_t)s->rounding,
                            .expected = s->expected,
+                           .rows = s->rows,
                            .offset = aligned(offset, (enum dtype)s->dtype)};
         if (s->ndim > 0)
             memcpy(shapes, s->shape, s->ndim * sizeof *shapes);
@@ -65,6 +66,7 @@ static bool build_tape(struct part *part, const struct part_spec *spec)
         must(shape_size(n->dtype, n->shape, n->ndim, &n->elements, &n->bytes));
         if (n->requires_grad)
             offset = n->offset + n->bytes;
+        part->has_tables |= n->rows > 0;
         n->has_residuals = part_residuals_bytes(spec, i) > 0;
         n->residuals_offset = part->residuals_bytes;
         part->residuals_bytes += part_residuals_bytes(spec, i);
@@ -182,6 +184,10 @@ static enum code compare_node(const struct node *n, const struct node_spec *s, s
                          "%s: node %zu: the number of expected contributions is %" PRIu32
                          ", not %" PRIu32,
                          exists, i, n->expected, s->expected);
+    if (n->rows != s->rows)
+        return error_set(error, CODE_ALREADY_EXISTS,
+                         "%s: node %zu: rows is %" PRIu32 ", not %" PRIu32, exists, i, n->rows,
+                         s->rows);
     if (n->auxiliary != s->auxiliary)
         return error_set(error, CODE_ALREADY_EXISTS, "%s: node %zu: auxiliary is %s", exists, i,
                          n->auxiliary ? "true" : "false");
@@ -209,6 +215,12 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
 {
     const struct part_rules *is = &part->rules;
     const struct part_rules asked = effective_rules(spec);
+    if (is->holds_weights != asked.holds_weights)
+        return error_set(error, CODE_ALREADY_EXISTS,
+                         is->holds_weights
+                             ? "the job exists and holds weights. To join it, give initial "
+                               "weights, which are then ignored, or describe the job"
+                             : "the job exists, and holds no weights. Choose a different name");
     const struct {
         const char *what;
         uint64_t is;

@@ -257,6 +257,59 @@ static enum code check_chunks(const struct part_spec *s, struct error *error)
     return CODE_OK;
 }
 
+static enum code check_weights_node(const struct node_spec *n, struct error *error)
+{
+    if (n->dtype == DTYPE_I32 || n->dtype == DTYPE_I64)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "weights are f32 or f64, and not integers. Leave it out");
+    if (n->dtype != DTYPE_F32 && n->dtype != DTYPE_F64)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "weights of %s would round small updates away. Use f32; the pushes may "
+                         "still be narrower",
+                         dtype_name(n->dtype));
+    if (!n->requires_grad || n->expected > 0)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "weights cannot be frozen, and have no `expected`. Weights that get no "
+                         "push stay as they are");
+    if (n->rows > LIMIT_PUSHED_IDS || (n->rows > 0 && n->ndim == 0))
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "a table has a dimension, and `rows` is at most %d", LIMIT_PUSHED_IDS);
+    return CODE_OK;
+}
+
+static enum code check_weights(const struct part_spec *s, struct error *error)
+{
+    const struct part_rules *r = &s->rules;
+    if (r->accumulation != ACCUMULATION_EXACT || r->non_finite != NON_FINITE_REJECT ||
+        r->error_feedback)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "a job that holds weights adds exactly, rejects NaN and infinity, and has "
+                         "no error_feedback");
+    if (s->n_nodes == 0 || s->is_elastic || s->internal || s->initial_version > INT64_MAX / 2)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "a job that holds weights has nodes and a version below 2^62, and is "
+                         "neither elastic nor internal");
+    for (size_t i = 0; i < s->n_nodes; i++) {
+        if (check_weights_node(&s->nodes[i], error) != CODE_OK) {
+            error_prefix(error, "node %zu '%.80s': ", i, s->nodes[i].name);
+            return error->code;
+        }
+    }
+    return CODE_OK;
+}
+
+static enum code check_no_weights(const struct part_spec *s, struct error *error)
+{
+    for (size_t i = 0; i < s->n_nodes; i++)
+        if (s->nodes[i].rows > 0)
+            return error_set(error, CODE_INVALID_ARGUMENT,
+                             "node %zu '%.80s': a table needs a job with initial weights", i,
+                             s->nodes[i].name);
+    if (s->initial_version > 0)
+        return error_set(error, CODE_INVALID_ARGUMENT, "a version needs initial weights");
+    return CODE_OK;
+}
+
 enum code part_check(const struct part_spec *spec, struct error *error)
 {
     enum code code = check_job_and_part(spec, error);
@@ -267,6 +320,8 @@ enum code part_check(const struct part_spec *spec, struct error *error)
                          LIMIT_NODES);
     for (size_t i = 0; i < spec->n_nodes && code == CODE_OK; i++)
         code = check_node(spec, i, error);
+    if (code == CODE_OK)
+        code = (spec->rules.holds_weights ? check_weights : check_no_weights)(spec, error);
     if (code == CODE_OK)
         code = check_names_unique(spec, error);
     if (code == CODE_OK)

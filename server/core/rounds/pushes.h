@@ -29,7 +29,9 @@ struct push {
     bool promises_goodbye; /* as in struct push_offer */
     /* The idempotency key was used before: tensors are only compared with `digest`. */
     bool repeats;
-    bool is_hashed; /* digest.checksum is complete */
+    bool is_initial;        /* as in struct push_offer */
+    uint64_t first_element; /* as in struct push_offer */
+    bool is_hashed;         /* digest.checksum is complete */
     struct request_digest digest;
     struct partial_sum partial;     /* all zero if the push is of no assignment */
     struct in_place *in_place;      /* where the push waits or is being folded */

@@ -35,10 +35,10 @@ void core_expose_segment(const struct core *core, uint64_t id)
             list_entry(link, struct segment, link)->is_exposed = true;
 }
 
-static bool is_shared(const struct core *core, const struct part *part)
+bool results_are_shared(const struct core *core, const struct part *part)
 {
     return core->config.uses_segments && core->n_segments < core->config.segments_max &&
-           part->grads_bytes >= core->config.share_bytes_min;
+           part->grads_bytes >= core->config.share_bytes_min && !part->has_tables;
 }
 
 /* -- Making and freeing -- */
@@ -73,8 +73,7 @@ static void results_free(struct core *core, struct results *r)
     free(r);
 }
 
-/* Frees spare segments until the part has room for so many bytes. Returns false if it has not. */
-static bool make_room(struct core *core, struct part *part, uint64_t bytes)
+bool results_make_room(struct core *core, struct part *part, uint64_t bytes)
 {
     while (!memory_fits_reservation(part, USE_SUMS, bytes) && !list_empty(&part->spare))
         results_free(core, list_entry(list_first(&part->spare), struct results, link));
@@ -97,7 +96,7 @@ static void take_segment(struct core *core, struct results *r)
 static struct results *make_results(struct core *core, struct part *part, uint64_t bytes,
                                     bool shared)
 {
-    if (!make_room(core, part, bytes) && !memory_can_lend(&core->memory, bytes))
+    if (!results_make_room(core, part, bytes) && !memory_can_lend(&core->memory, bytes))
         return NULL;
     struct results *r = allocate_results(core, part, bytes);
     if (r != NULL && shared)
@@ -116,13 +115,31 @@ struct results *results_new(struct core *core, struct part *part)
         if (list_entry(link, struct results, link)->segment->is_exposed)
             results_free(core, list_entry(link, struct results, link));
     if (list_empty(&part->spare))
-        return make_results(core, part, part->grads_bytes, is_shared(core, part));
+        return make_results(core, part, part->grads_bytes, results_are_shared(core, part));
     struct results *r = list_entry(list_first(&part->spare), struct results, link);
     list_remove(&r->link);
     memset(r->nodes, 0, part->tape.size * sizeof *r->nodes);
     r->refs = 1;
     r->retired = false;
     return r;
+}
+
+/* New pages are zeros without being touched, unlike a block that the pool has kept. */
+struct results *results_new_zeros(struct core *core, struct part *part)
+{
+    struct results *r = make_results(core, part, part->grads_bytes, results_are_shared(core, part));
+    if (r == NULL || r->segment != NULL)
+        return r;
+    if (r->bytes <= POOL_SMALL_BYTES) {
+        memset(r->data, 0, r->bytes);
+        return r;
+    }
+    pool_free_block(r->data, r->bytes);
+    r->data = pool_new_block(r->bytes);
+    if (r->data != NULL)
+        return r;
+    results_free(core, r);
+    return NULL;
 }
 
 struct results *results_new_residuals(struct core *core, struct part *part)
@@ -161,7 +178,7 @@ void results_unref(struct core *core, struct results *results)
         list_append(&part->spare, &results->link);
     else
         results_free(core, results);
-    make_room(core, part, 0);
+    results_make_room(core, part, 0);
 }
 
 void results_free_spare(struct core *core, struct part *part)
@@ -218,7 +235,7 @@ void results_end_view(struct core *core, struct results *results, bool lost)
     core->stats.views--;
     if (--results->views == 0) {
         memory_unpin(&core->memory, results->part, results->bytes);
-        make_room(core, results->part, 0);
+        results_make_room(core, results->part, 0);
     }
     if (lost && !results->view_lost)
         core->lost_bytes += results->bytes;

@@ -30,6 +30,15 @@ struct results {
 /* For a round of the part. NULL: there is no memory now. */
 struct results *results_new(struct core *core, struct part *part);
 
+/* The same, filled with zeros. */
+struct results *results_new_zeros(struct core *core, struct part *part);
+
+/* Would new results of the part be in a segment? Tables are not: they need huge pages. */
+bool results_are_shared(const struct core *core, const struct part *part);
+
+/* Frees spare segments until the part has room for so many bytes. Returns false if it has not. */
+bool results_make_room(struct core *core, struct part *part, uint64_t bytes);
+
 /* Memory for the quantization error of the sums of a round. Only the next fold reads these
  * residuals, so a part needs two of them, however many rounds it retains. NULL: like
  * results_new(). */

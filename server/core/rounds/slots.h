@@ -23,6 +23,7 @@ struct term {
     uint32_t node;
     enum dtype dtype;
     uint32_t packed_words; /* as in struct tensor */
+    uint32_t length;       /* the rows for a table, or the elements of initial weights; else 0 */
 };
 
 struct slot {

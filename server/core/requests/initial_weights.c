@@ -1,0 +1,121 @@
+/* The values of exactly one creator count:
+ *
+ * 1. The connection whose CreateJob makes the part is its *loader*.
+ * 2. The loader sends the values in short pushes with `initial`. Each is copied to the results of
+ *    the first round. It has no key and no record.
+ * 3. Its final push closes that round. The store writes a snapshot, and the results become the
+ *    weights. Until then, pulls wait, other pushes get UNAVAILABLE, and other creators ask again.
+ *
+ * What can go wrong:
+ *   2     the loader is lost, gives up, or is   the part is deleted, and the next CreateJob makes
+ *         silent while another creator asks     a new one
+ *   2, 3  the server is lost                    the same, at its next start */
+#include "core/requests/initial_weights.h"
+
+#include <inttypes.h>
+#include <string.h>
+
+#include "core/requests/delete_job.h"
+#include "core/rounds/recording.h"
+#include "core/rounds/weights.h"
+#include "core/state.h"
+
+static const char loader_is_lost[] = "its creator was lost before it had sent the initial weights";
+
+void initial_begin(struct core *core, struct part *part, struct peer *peer)
+{
+    part->loader = peer;
+    part->loader_heard_ms = core->now_ms;
+    peer->has_loaded_weights = true;
+}
+
+/* first: the element of the node at which the tensor begins. */
+static enum code check_piece(const struct tape *tape, const struct contribution *c, uint64_t first,
+                             struct error *error)
+{
+    if (c->node >= tape->size)
+        return error_set(error, CODE_UNKNOWN_NODE, "node %" PRIu64 ": the tape has %zu nodes",
+                         c->node, tape->size);
+    const struct node *node = &tape->nodes[c->node];
+    if (c->dtype != (int)node->dtype)
+        return error_set(error, CODE_DTYPE_MISMATCH,
+                         "node %" PRIu64 ": initial weights of %s, expected %s", c->node,
+                         dtype_name(c->dtype), dtype_name((int)node->dtype));
+    if (c->ndim != 1 || first > node->elements || c->shape[0] > node->elements - first)
+        return error_set(error, CODE_SHAPE_MISMATCH,
+                         "node %" PRIu64 ": initial weights are a vector within its %" PRIu64
+                         " elements",
+                         c->node, node->elements);
+    return CODE_OK;
+}
+
+enum code initial_check_offer(struct core *core, struct update *update, const struct event *event,
+                              struct push *probe, struct error *error)
+{
+    const struct push_offer *offer = event->offer;
+    struct part *part = probe->part;
+    if (part->loader != event->peer) {
+        const uint64_t client = event->peer->client_id;
+        if (part->loader != NULL && client != 0 && part->loader->client_id == client)
+            remove_part_in_use(core, update, part, loader_is_lost);
+        return error_set(error, CODE_STALE_ROUND,
+                         "initial weights must come on the connection that has created the job");
+    }
+    part->loader_heard_ms = core->now_ms;
+    if (probe->digest.body_bytes > LIMIT_INITIAL_BYTES)
+        return error_set(error, CODE_TOO_LARGE, "a push has at most %d bytes of initial weights",
+                         LIMIT_INITIAL_BYTES);
+    for (size_t i = 0; i < offer->n_contributions; i++)
+        if (check_piece(&part->tape, &offer->contributions[i], i == 0 ? offer->first_element : 0,
+                        error) != CODE_OK)
+            return error->code;
+    probe->n_terms = (uint32_t)offer->n_contributions;
+    probe->first_element = offer->first_element;
+    return CODE_OK;
+}
+
+enum code initial_take_push(struct core *core, struct push *push, struct error *error)
+{
+    struct part *part = push->part;
+    struct round *round = round_open(part);
+    part->loader_heard_ms = core->now_ms;
+    if (round->results == NULL)
+        round->results = results_new_zeros(core, part);
+    if (round->results == NULL)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "there is no memory for the weights");
+    for (uint32_t i = 0; i < push->n_terms; i++) {
+        const struct term *term = &push->terms[i];
+        const size_t size = dtype_size(term->dtype);
+        const uint64_t skip = i == 0 ? push->first_element * size : 0;
+        memcpy(round->results->data + part->tape.nodes[term->node].offset + skip,
+               push->body + term->offset, term->length * size);
+    }
+    if (!push->final)
+        return CODE_OK;
+    if (record_check_room(core, part, error) != CODE_OK)
+        return error->code;
+    if (round_new(core, part, round->number + 1, core->now_ms) == NULL)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+    part->loader = NULL;
+    round_start_closing(core, round, core->now_ms);
+    return CODE_OK;
+}
+
+void initial_forget_peer(struct core *core, struct update *update, const struct peer *peer)
+{
+    if (!peer->has_loaded_weights)
+        return;
+    list_each (link, &core->parts) {
+        struct part *part = list_entry(link, struct part, link);
+        if (part->loader == peer)
+            remove_part_in_use(core, update, part, loader_is_lost);
+    }
+}
+
+void initial_expire(struct core *core, struct update *update, struct part *part)
+{
+    if (part == NULL || part->loader == NULL || !list_empty(&part->intakes))
+        return;
+    if (core->config.idle_ms > 0 && core->now_ms - part->loader_heard_ms > core->config.idle_ms)
+        remove_part_in_use(core, update, part, loader_is_lost);
+}

@@ -1,0 +1,31 @@
+/* The answer to a pull of rows, or of a small share of the weights. A reply that read the weights
+ * themselves would make the next fold copy all of them, so such a pull gets a copy of its own. */
+#pragma once
+
+#include "core/core.h"
+#include "core/rounds/part.h"
+
+struct copied_node {
+    struct node node; /* as the answer has it; `offset` is in pulled_copy.data */
+    uint32_t id;
+    const unsigned char *ids; /* node.shape[0] ids; NULL: the whole node */
+};
+
+struct pulled_copy {
+    unsigned char *data; /* a block of the pool, with the ids and then the tensors */
+    uint64_t bytes;
+    size_t n_nodes;
+    struct copied_node nodes[]; /* followed by the shapes of the pulled rows */
+};
+
+/* Checks the rows of a pull with valid nodes, and takes the memory. Leaves *copy NULL if the pull
+ * needs none. */
+MUST_USE enum code pulled_copy_new(struct core *core, struct part *part,
+                                   const struct pull_offer *ask, struct pulled_copy **copy,
+                                   struct error *error);
+
+/* Copies the newest version. No fold may be changing it. */
+void pulled_copy_fill(struct pulled_copy *copy, const struct part *part);
+
+/* NULL is allowed. */
+void pulled_copy_free(struct core *core, struct part *part, struct pulled_copy *copy);

@@ -1,0 +1,156 @@
+#include "core/rounds/weights.h"
+
+#include <inttypes.h>
+
+#include "core/rounds/memory.h"
+#include "core/state.h"
+
+enum {
+    LOGGED_MODELS_MAX = 4, /* a restart replays pushes of so many times the weights' bytes */
+    /* A store keeps its records in memory. So for that limit, each of their bytes counts so often. */
+    RECORD_FACTOR = 64,
+    ROUND_RECORD_BYTES = 1024 /* of a push without its terms, with its share of the round's */
+};
+
+#define ROUND_BYTES_MAX (UINT64_C(16) << 30) /* less than 2^31 ids */
+
+/* -- Tables -- */
+
+static bool is_pair_of_rows(const struct node *node, const struct contribution *c, size_t left)
+{
+    const bool has_ids = left >= 2 && c[0].dtype == DTYPE_I64 && c[0].ndim == 1;
+    return has_ids && c[1].node == c[0].node && c[1].ndim == node->ndim &&
+           c[1].shape[0] == c[0].shape[0] &&
+           shape_equal(c[1].shape + 1, c[1].ndim - 1, node->shape + 1, node->ndim - 1);
+}
+
+/* `left` tensors begin at c. */
+static enum code check_rows(const struct tape *tape, const struct contribution *c, size_t left,
+                            struct error *error)
+{
+    const struct node *node = &tape->nodes[c->node];
+    char shape[SHAPE_TEXT_MAX];
+    if (!is_pair_of_rows(node, c, left))
+        return error_set(error, CODE_SHAPE_MISMATCH,
+                         "node %" PRIu64 ": a table takes Rows: n ids of i64, and then n rows of "
+                         "the shape %s",
+                         c->node, shape_text(shape, node->shape + 1, node->ndim - 1));
+    if (c->shape[0] > LIMIT_PUSHED_IDS)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "node %" PRIu64 ": %" PRIu64 " ids; the limit is %d", c->node, c->shape[0],
+                         LIMIT_PUSHED_IDS);
+    if (dtype_valid(c[1].dtype) && dtype_has_scales((enum dtype)c[1].dtype))
+        return error_set(error, CODE_DTYPE_MISMATCH, "node %" PRIu64 ": rows cannot be quantized",
+                         c->node);
+    /* The rows stand for the tensor that is zero elsewhere. */
+    const struct contribution whole = {c->node, c[1].dtype, node->shape, node->ndim};
+    return grad_decide(tape, &whole, error) == GRAD_ERROR ? error->code : CODE_OK;
+}
+
+size_t tables_decide_list(const struct tape *tape, const struct contribution *list, size_t n,
+                          size_t *n_ids, struct error *error)
+{
+    size_t i = 0;
+    for (*n_ids = 0; i < n; i++) {
+        const bool is_table = list[i].node < tape->size && tape->nodes[list[i].node].rows > 0;
+        if (is_table ? check_rows(tape, list + i, n - i, error) != CODE_OK
+                     : grad_decide(tape, &list[i], error) == GRAD_ERROR)
+            break;
+        *n_ids += is_table;
+        i += is_table;
+    }
+    return i;
+}
+
+enum code table_check_ids(const struct tape *tape, uint32_t node, const unsigned char *ids,
+                          uint64_t n, struct error *error)
+{
+    const struct node *table = &tape->nodes[node];
+    int64_t bad;
+    if (!rows_find_bad_id(ids, n, table->shape[0], &bad))
+        return CODE_OK;
+    return error_set(error, CODE_INVALID_ARGUMENT,
+                     "node %" PRIu32 ": there is no row %" PRId64 ", because the table '%.80s' has "
+                     "%" PRIu64 " rows",
+                     node, bad, table->name, table->shape[0]);
+}
+
+enum code tables_check_push(const struct round *round, const struct push *push, struct error *error)
+{
+    const struct tape *tape = &round->part->tape;
+    if (!round->part->has_tables)
+        return CODE_OK;
+    if (round->bytes + push->body_bytes >= ROUND_BYTES_MAX)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "the pushes of a round with tables must have less than 16 GiB in all");
+    for (const struct term *t = push->terms; t < push->terms + push->n_terms; t++)
+        if (t->length > 0 &&
+            table_check_ids(tape, t->node, term_ids(t, push->body), t->length, error) != CODE_OK)
+            return error->code;
+    return CODE_OK;
+}
+
+/* -- Versions -- */
+
+static bool is_read(const struct results *weights)
+{
+    return weights->refs > 1 || weights->view_lost ||
+           (weights->segment != NULL && weights->segment->is_exposed);
+}
+
+struct results *weights_next(struct core *core, struct part *part)
+{
+    struct results *weights = part->weights;
+    weights->retired = is_read(weights); /* so its readers are overdue while the fold waits */
+    /* A restart reads the weights to private memory, which local clients cannot map. */
+    const bool lacks_segment = weights->segment == NULL && results_are_shared(core, part);
+    struct results *other = weights->retired || lacks_segment ? results_new(core, part) : NULL;
+    if (other != NULL || weights->retired)
+        return other;
+    results_ref(weights);
+    return weights;
+}
+
+static uint64_t logged_bytes_of(const struct round *round)
+{
+    const uint64_t records =
+        most(round->pushes, 1) * ROUND_RECORD_BYTES + round->terms * RECORD_TERM_BYTES;
+    return most(round->bytes, RECORD_FACTOR * records);
+}
+
+bool weights_want_snapshot(const struct round *round)
+{
+    const struct part *part = round->part;
+    return part->logged_bytes + logged_bytes_of(round) > LOGGED_MODELS_MAX * part->grads_bytes;
+}
+
+static void note_overflow(struct part *part, struct results *weights)
+{
+    for (uint32_t id = 0; id < part->tape.size && part->overflowed == NULL; id++)
+        if (weights->nodes[id].out_of_range)
+            part->overflowed = &part->tape.nodes[id];
+    if (part->overflowed != NULL) /* a snapshot has these marks */
+        weights->nodes[part->overflowed - part->tape.nodes].out_of_range = true;
+}
+
+void weights_advance(struct core *core, struct round *round, bool has_snapshot)
+{
+    struct part *part = round->part;
+    const bool has_failed = round->copy.failed; /* the next attempt should not come at once */
+    part->logged_bytes =
+        has_snapshot ? 0 : (part->logged_bytes + logged_bytes_of(round)) / (has_failed ? 2 : 1);
+    if (round->results == NULL)
+        return;
+    note_overflow(part, round->results);
+    if (round->results != part->weights && part->weights != NULL)
+        part->weights->retired = true;
+    results_unref(core, part->weights);
+    part->weights = round->results;
+    round->results = NULL;
+}
+
+uint64_t weights_log_bytes(const struct part *part)
+{
+    const bool has_log = part->rules.holds_weights && part->rules.durability == DURABILITY_SERVER;
+    return has_log ? part->grads_bytes / RECORD_FACTOR * LOGGED_MODELS_MAX : 0;
+}

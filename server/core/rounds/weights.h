@@ -1,0 +1,80 @@
+/* A part that holds weights. Version N is version N - 1 plus the exact sum or mean of round N,
+ * rounded once. The part's first round loads the initial weights (requests/initial_weights.c). Only
+ * the newest version exists.
+ *
+ * A fold changes the weights in place, unless a reply or a view still reads them. Then it writes the
+ * next version to a second buffer. Small pulls get a copy, so only a large reader causes that.
+ *
+ * A store has a snapshot of one version, and all pushes since. Folds are exact, so a restart that
+ * repeats them gets the same bits.
+ *
+ * A *table* is a node with node.rows. A contribution to it is two tensors of a push: n ids of i64,
+ * and then n rows. It has one term, which points to the rows. */
+#pragma once
+
+#include "core/rounds/pushes.h"
+#include "fold/rows.h"
+
+/* The initial weights are not complete, or not stored yet. */
+static inline bool weights_are_loading(const struct part *part)
+{
+    return part->rules.holds_weights && part->weights == NULL;
+}
+
+/* The newest version. The weights must not be loading. */
+static inline uint64_t weights_version(const struct part *part)
+{
+    return round_open(part)->number - part->n_closing - 1;
+}
+
+/* -- Tables -- */
+
+static inline uint64_t table_width(const struct node *node)
+{
+    return node->shape[0] == 0 ? 0 : node->elements / node->shape[0];
+}
+
+static inline struct table table_in(const struct results *weights, const struct node *node)
+{
+    return (struct table){weights->data + node->offset, node->dtype, table_width(node)};
+}
+
+/* The elements of a term's tensor, which can be fewer than those of its node. */
+static inline uint64_t term_elements(const struct term *term, const struct node *node)
+{
+    if (term->push->is_initial)
+        return term->length;
+    return node->rows > 0 ? term->length * table_width(node) : node->elements;
+}
+
+/* The ids of a term of a table, in the body of its push. */
+static inline const unsigned char *term_ids(const struct term *term, const unsigned char *body)
+{
+    return body + term->offset - term->length * sizeof(int64_t);
+}
+
+/* Like grad_decide_list(), for a tape with tables. *n_ids: how many valid tensors are ids. */
+MUST_USE size_t tables_decide_list(const struct tape *tape, const struct contribution *list,
+                                   size_t n, size_t *n_ids, struct error *error);
+
+/* Checks that n ids name rows of the table. */
+MUST_USE enum code table_check_ids(const struct tape *tape, uint32_t node, const unsigned char *ids,
+                                   uint64_t n, struct error *error);
+
+/* Checks the ids in the complete body of a push to this round. */
+MUST_USE enum code tables_check_push(const struct round *round, const struct push *push,
+                                     struct error *error);
+
+/* -- Versions -- */
+
+/* The memory of the next version, with a reference. NULL: the fold must wait for memory. */
+struct results *weights_next(struct core *core, struct part *part);
+
+/* True if a store should replace its pushes by a snapshot of this round's version. */
+bool weights_want_snapshot(const struct round *round);
+
+/* The round is closed. Its results, if it has any, become the weights. */
+void weights_advance(struct core *core, struct round *round, bool has_snapshot);
+
+/* The most bytes that the records of the pushes between two snapshots take in memory. */
+uint64_t weights_log_bytes(const struct part *part);
