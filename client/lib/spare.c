@@ -55,12 +55,6 @@ struct spare *spare_take(gf_client *client, uint64_t bytes, uint32_t timeout_ms,
     return NULL;
 }
 
-void spare_give_back(struct spare *spare, bool is_spoiled)
-{
-    spare->is_spoiled = is_spoiled;
-    spare->is_taken = false;
-}
-
 void spares_free(gf_client *client)
 {
     for (size_t i = 0; i < SPARES_MAX; i++)

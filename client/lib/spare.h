@@ -31,7 +31,11 @@ struct spare {
 struct spare *spare_take(gf_client *client, uint64_t bytes, uint32_t timeout_ms, bool may_wait);
 
 /* Hold the lock. */
-void spare_give_back(struct spare *spare, bool is_spoiled);
+static inline void spare_give_back(struct spare *spare, bool is_spoiled)
+{
+    spare->is_spoiled = is_spoiled;
+    spare->is_taken = false;
+}
 
 /* Call it after buffers_closed(). */
 void spares_free(gf_client *client);

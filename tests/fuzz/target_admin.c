@@ -53,7 +53,7 @@ static void make_jobs(struct rig *rig)
     static const uint64_t shape[] = {2, 3};
     static const struct node_spec nodes[] = {
         {"w.1", DTYPE_F32, shape, 2, true, 0, false, false, ROUNDING_OFF, 0},
-        {"", DTYPE_I64, NULL, 0, false, 0, true, false, ROUNDING_OFF}};
+        {"", DTYPE_I64, NULL, 0, false, 0, true, false, ROUNDING_OFF, 0}};
     for (size_t i = 0; i < 3; i++) {
         const struct part_spec spec = {
             .job = names[i], .name = "", .nodes = nodes, .n_nodes = i, .rules = rig_rules(2)};
