@@ -328,6 +328,8 @@ void pull_resume_round(struct core *core, struct update *update, struct part *pa
         return;
     pull_answer_ready(core, update, open);
     round_close_if_final(core, open);
+    if (open->in_place != NULL) /* its held pushes may have waited only for the absent worker */
+        round_due(core, open);
 }
 
 void pull_answer_more(struct core *core, struct update *update)

@@ -129,6 +129,23 @@ client.push_pull("j", 0, 0, 0, {{"w": numpy.ones({ELEMENTS}, "f4")}})"""
     assert np.array_equal(begin(client, 1).wait()[1].arrays["w"], gradient(1)["w"] + 1)
 
 
+def test_held_pushes_are_folded_as_soon_as_an_absent_worker_returns(rig):
+    near = rig.connect()
+    near.create_job("j", gradient(0), 2)
+    code = f"""import gradfold, numpy
+client = gradfold.connect({rig.server.address!r})
+client.push_pull("j", 0, 0, 0, {{"w": numpy.ones({ELEMENTS}, "f4")}})"""
+    with subprocess.Popen([sys.executable, "-c", code]) as worker:
+        wait_until(lambda: rig.metric("pulls_waiting") == 1, "the pull")
+        worker.send_signal(signal.SIGKILL)
+    wait_until(lambda: rig.metric("pulls_waiting") == 0, "the end of the connection")
+    call = begin(near, 1)
+    rig.until_held(1)
+    rig.connect().push_pull("j", 0, 0, 0, {"w": np.ones(ELEMENTS, "f4")})
+    assert np.array_equal(call.wait()[1].arrays["w"], gradient(1)["w"] + 1)
+    assert rig.metric("folds_in_place_total") == 1  # and not after the end of the hold
+
+
 @TRANSPORTS
 def test_closing_a_round_counts_the_pushes_that_are_held(rig, is_shared):
     worker, operator = rig.connect(is_shared), rig.connect()
