@@ -333,6 +333,7 @@ static void client_cancel_requests(gf_client *client)
 {
     gf_error closed;
     report(&closed, GF_CLIENT_CANCELLED, "the handle was closed");
+    ops_release_buffers(client);
     link_each (link, client)
         requests_fail(link, false, &closed);
     link_each (link, client)

@@ -3,13 +3,15 @@
 #include <stdlib.h>
 
 #include "lib/pull.h"
+#include "lib/push.h"
 #include "link/clock.h"
 #include "link/keep_alive.h"
 #include "link/report.h"
 #include "link/request_queue.h"
 
 enum {
-    INTERRUPT_CHECK_MS = 100
+    INTERRUPT_CHECK_MS = 100,
+    END_OF_HOLD_MS = 2000 /* a server that hangs delays a cancellation by so much */
 };
 
 /* What gf_interrupt_set_check() has set. It belongs to the thread and not to a handle: Python
@@ -131,8 +133,39 @@ static gf_code op_outcome(const struct gf_op *op, gf_error *error)
     return report_ok(error);
 }
 
+static bool pushes_have_ended(const void *client)
+{
+    return ((const gf_client *)client)->pushes_in_flight == 0;
+}
+
+static bool pushes_flush(gf_client *client, uint64_t until_ms)
+{
+    link_each (link, client)
+        if (client->pushes_in_flight > 0)
+            keep_alive_flush(link);
+    return event_loop_until(client, pushes_have_ended, client, until_ms);
+}
+
+static void pushes_end_hold(gf_client *client)
+{
+    pushes_flush(client, clock_now_ms() + END_OF_HOLD_MS);
+    event_loop_quiesce(client);
+}
+
+void ops_release_buffers(gf_client *client)
+{
+    bool is_held = false;
+    link_each (link, client)
+        list_each (entry, &link->awaiting)
+            is_held |= push_is_held_in_buffers(list_entry(entry, struct request, entry));
+    if (is_held)
+        pushes_end_hold(client);
+}
+
 static void op_cancel(gf_client *client, struct gf_op *op)
 {
+    if (op->push != NULL && push_is_held_in_buffers(op->push))
+        pushes_end_hold(client);
     struct request *parts[] = {op->push, op->pull, op->other};
     gf_error cancelled;
     report(&cancelled, GF_CLIENT_CANCELLED, "the operation was cancelled");
@@ -293,19 +326,11 @@ gf_code gf_op_wait_any(gf_op *const *ops, size_t n, size_t *index, gf_error *err
     return gf_op_wait_any_for(ops, n, GF_NO_TIMEOUT, index, error);
 }
 
-static bool pushes_have_ended(const void *client)
-{
-    return ((const gf_client *)client)->pushes_in_flight == 0;
-}
-
 bool gf_flush(gf_client *client, uint32_t timeout_ms)
 {
     const uint64_t until_ms = clock_after(clock_now_ms(), timeout_ms);
     pthread_mutex_lock(&client->lock);
-    link_each (link, client)
-        if (client->pushes_in_flight > 0)
-            keep_alive_flush(link);
-    const bool have_ended = event_loop_until(client, pushes_have_ended, client, until_ms);
+    const bool have_ended = pushes_flush(client, until_ms);
     pthread_mutex_unlock(&client->lock);
     return have_ended;
 }

@@ -48,6 +48,10 @@ gf_code op_start(gf_client *client, struct request *request, struct gf_op **op, 
 /* Waits like a call, for so long. Returns false if the wait was interrupted. */
 bool op_pause(gf_client *client, uint32_t ms);
 
+/* Call it before all requests are cancelled, after which the program may change its buffers: makes
+ * the server count the pushes that it holds there. Hold the lock, after event_loop_quiesce(). */
+void ops_release_buffers(gf_client *client);
+
 /* Cancels a push if none of its bytes are sent. So the connection stays. */
 void op_withdraw(struct gf_op *op);
 

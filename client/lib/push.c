@@ -450,6 +450,15 @@ void push_copy_to(struct request *request, gf_buffer *buffer)
         push->tensors.buffers[i] = buffer_id(buffer);
 }
 
+bool push_is_held_in_buffers(const struct request *request)
+{
+    if (request->kind != &push_kind || request->state != REQUEST_AWAITING)
+        return false;
+    const struct push_request *push = (const struct push_request *)request;
+    return push->options.is_of_program && push->options.is_paired && push->message.final &&
+           !push->is_in_spare && server_reads_buffers(request->link, push);
+}
+
 const Gradfold__V1__Push *push_message(const struct request *request)
 {
     return &((const struct push_request *)request)->message;

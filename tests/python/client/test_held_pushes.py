@@ -129,6 +129,42 @@ client.push_pull("j", 0, 0, 0, {{"w": numpy.ones({ELEMENTS}, "f4")}})"""
     assert np.array_equal(begin(client, 1).wait()[1].arrays["w"], gradient(1)["w"] + 1)
 
 
+def cancel_call(rig, client, tensors):
+    call = client.push_pull_async("j", 0, 0, 0, tensors)
+    rig.until_held(1)
+    call.cancel()
+
+
+def interrupt_call(rig, client, tensors):
+    def press_ctrl_c():
+        rig.until_held(1)
+        signal.raise_signal(signal.SIGINT)
+
+    with ThreadPoolExecutor(1) as threads, pytest.raises(KeyboardInterrupt):
+        threads.submit(press_ctrl_c)
+        client.push_pull("j", 0, 0, 0, tensors)
+
+
+def close_during_call(rig, client, tensors):
+    with ThreadPoolExecutor(1) as threads:
+        call = threads.submit(client.push_pull, "j", 0, 0, 0, tensors)
+        rig.until_held(1)
+        client.close()
+        assert isinstance(call.exception(), gradfold.Cancelled)
+
+
+@pytest.mark.parametrize("end_call", [cancel_call, interrupt_call, close_during_call])
+def test_a_buffer_may_change_when_the_call_of_its_held_push_has_ended(rig, end_call):
+    first, second = rig.connect(True), rig.connect(True)
+    first.create_job("j", gradient(0), 2)
+    buffer = first.buffer(ELEMENTS)
+    buffer[:] = gradient(0)["w"]
+    end_call(rig, first, {"w": buffer})
+    buffer[:] = 12345
+    assert rig.metric("pushes_accepted_total") == 1
+    assert np.array_equal(begin(second, 1).wait()[1].arrays["w"], sum_of([0, 1]))
+
+
 def test_held_pushes_are_folded_as_soon_as_an_absent_worker_returns(rig):
     near = rig.connect()
     near.create_job("j", gradient(0), 2)
