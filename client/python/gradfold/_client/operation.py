@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import math
+import operator
 import time
 import warnings
 from collections.abc import Callable, Iterable
@@ -15,6 +16,7 @@ from gradfold._client.guard import Guard
 WAIT_SLICE_MS = 100  # Ctrl-C takes effect between two waits. Requests continue meanwhile.
 
 Result = TypeVar("Result")
+_guard_of = operator.attrgetter("_submission.guard")
 
 
 class Submission(Generic[Result]):
@@ -194,16 +196,19 @@ def wait_any(
     operations = list(operations)
     if not operations:
         raise ValueError("cannot wait for any operation: the list is empty")
-    submissions = [operation._submission for operation in operations]
-    guard = submissions[0].guard
-    if any(submission.guard is not guard for submission in submissions):
+    guard, *other_guards = set(map(_guard_of, operations))
+    if other_guards:
         raise ValueError("cannot wait for the operations: they belong to different clients")
+    guard.was_interrupted = False
+    for operation in operations:  # a loop over thousands mostly finds one of the first complete
+        if operation.done:
+            return operation
+    submissions = [operation._submission for operation in operations]
     end = time.monotonic() + (math.inf if timeout is None else timeout)
     guard.acquire()  # if the client is closed, all its operations are complete
     with guard.lock:
         for submission in submissions:
             submission.waiting += 1
-    guard.was_interrupted = False
     try:
         for operation in operations:
             if not operation._submission.handle:
