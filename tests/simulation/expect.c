@@ -160,6 +160,16 @@ static bool is_to_be_offered_again(struct sim *sim, const struct request *r)
            r->received <= r->offer.body_bytes;
 }
 
+/* A push that was held counts before that of another client of its worker. */
+static bool must_push_later(const struct sim *sim, const struct request *r,
+                            const struct reply *reply)
+{
+    if (r != sim->current_request || reply->error.code != CODE_UNAVAILABLE || reply->part == NULL)
+        return false;
+    const struct in_place *in_place = round_open(reply->part)->in_place;
+    return in_place != NULL && in_place->has_rivals;
+}
+
 static bool push_is_right(struct sim *sim, struct request *r, const struct reply *reply)
 {
     enum code code = reply->error.code;
@@ -167,6 +177,10 @@ static bool push_is_right(struct sim *sim, struct request *r, const struct reply
         return code == (sim->stopping          ? CODE_UNAVAILABLE
                         : r->admitted->deleted ? CODE_NOT_FOUND
                                                : CODE_CONFLICT);
+    if (must_push_later(sim, r, reply)) {
+        sim->verdict_due = false;
+        return true;
+    }
     if (code == CODE_OK && reply->verdict == 0)
         return is_to_be_offered_again(sim, r);
     if ((r != sim->current_request || !sim->verdict_due) && code == CODE_OK)

@@ -26,6 +26,11 @@ void in_place_release_staged(struct core *core, struct round *round);
 /* EVENT_FLUSH. The intake is not INTAKE_HELD afterwards. */
 void in_place_flush(struct core *core, struct intake *intake);
 
+/* A push that was held must count before another client pushes as its worker, which would displace
+ * it. CODE_UNAVAILABLE: it is released, and that client has to repeat its push. */
+MUST_USE enum code in_place_prepare_push(struct core *core, const struct peer *peer,
+                                         const struct push *probe, struct error *error);
+
 /* Pushes that were held must count before a request closes their round. CODE_UNAVAILABLE: they are
  * released, and the client has to repeat its request. */
 MUST_USE enum code in_place_prepare_close(struct core *core, struct round *round,

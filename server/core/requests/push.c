@@ -399,6 +399,8 @@ static enum code take_offer(struct core *core, struct offer_check *check)
         return error->code;
     if (used != NULL)
         return offer_repeat(core, check, used);
+    if (in_place_prepare_push(core, check->event->peer, probe, error) != CODE_OK)
+        return error->code;
     if (offer->skip > 0)
         return offer_resumed_body(core, check);
     if (offer->sources != NULL)

@@ -129,6 +129,19 @@ client.push_pull("j", 0, 0, 0, {{"w": numpy.ones({ELEMENTS}, "f4")}})"""
     assert np.array_equal(begin(client, 1).wait()[1].arrays["w"], gradient(1)["w"] + 1)
 
 
+@TRANSPORTS
+def test_a_second_run_does_not_displace_a_held_push(rig, is_shared):
+    first, second, intruder = (rig.connect(is_shared) for _ in range(3))
+    first.create_job("j", gradient(0), 2)
+    with ThreadPoolExecutor(1) as threads:
+        call = threads.submit(first.push_pull, "j", 0, 0, 0, gradient(0))
+        rig.until_held(1)
+        with pytest.raises(gradfold.AlreadyExists):
+            intruder.push("j", 0, 0, 0, gradient(7), final=True)
+        for _, sums in begin(second, 1).wait(), call.result():
+            assert np.array_equal(sums.arrays["w"], sum_of([0, 1]))
+
+
 def cancel_call(rig, client, tensors):
     call = client.push_pull_async("j", 0, 0, 0, tensors)
     rig.until_held(1)
