@@ -156,6 +156,8 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
         SET(spec, holds_weights, true);
     if (part->weights)
         SET(to, version, weights_version(part));
+    if (weights_are_loading(part))
+        SET(to, loaded_bytes, part->loaded_bytes);
     if (part->overflowed)
         SET(to, overflowed, (uint32_t)(part->overflowed - part->tape.nodes));
     to->spec = spec;

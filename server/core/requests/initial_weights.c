@@ -89,6 +89,7 @@ enum code initial_take_push(struct core *core, struct push *push, struct error *
         const uint64_t skip = i == 0 ? push->first_element * size : 0;
         memcpy(round->results->data + part->tape.nodes[term->node].offset + skip,
                push->body + term->offset, term->length * size);
+        part->loaded_bytes += term->length * size;
     }
     if (!push->final)
         return CODE_OK;
