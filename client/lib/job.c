@@ -56,7 +56,8 @@ static gf_node job_read_node(const Gradfold__V1__Node *node)
                      .dtype = (gf_dtype)node->dtype,
                      .expected = node->expected,
                      .frozen = !node->requires_grad,
-                     .auxiliary = node->auxiliary};
+                     .auxiliary = node->auxiliary,
+                     .rows = node->rows};
 }
 
 static gf_round job_read_round(const Gradfold__V1__RoundStatus *round)
@@ -99,6 +100,11 @@ static void job_snapshot_fill(struct job_snapshot *snapshot)
         .retain_rounds = spec->retain_rounds,
         .error_feedback = spec->error_feedback,
         .round_bytes = spec->round_bytes,
+        .holds_weights = spec->holds_weights,
+        .is_loading = spec->holds_weights && !status->has_version,
+        .has_overflowed = status->has_overflowed,
+        .overflowed_node = status->overflowed,
+        .version = status->version,
     };
 }
 

@@ -36,7 +36,7 @@ bool job_addresses_are_equal(struct job_address a, struct job_address b);
 struct job_address job_address_copy(struct job_address address, char *room);
 size_t job_address_text_bytes(struct job_address address);
 
-/* A push to a numbered round. */
+/* A push whose round is known. */
 struct own_round {
     bool exists;
     uint64_t round;
@@ -55,6 +55,7 @@ struct own_rounds {
     struct own_round submitted; /* the last one that has not been refused */
     struct own_round standing;  /* the last one that has ended without a refusal */
     enum own_conflict conflict; /* in the round of `submitted` */
+    bool holds_weights;         /* the handle has created or described the part, and knows this */
 };
 
 /* NULL: the handle does not know the part, or with `adds`, has no memory. Hold the lock. */

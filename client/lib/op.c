@@ -294,6 +294,14 @@ gf_code gf_op_wait(gf_op *op, gf_error *error)
     return op_outcome(op, error);
 }
 
+gf_code op_wait_uninterrupted(gf_op *op)
+{
+    pthread_mutex_lock(&op->client->lock);
+    event_loop_until(op->client, choice_ready, &(struct choice){&op, 1}, NEVER);
+    pthread_mutex_unlock(&op->client->lock);
+    return op_outcome(op, NULL);
+}
+
 gf_code gf_op_wait_any_for(gf_op *const *ops, size_t n, uint32_t timeout_ms, size_t *index,
                            gf_error *error)
 {

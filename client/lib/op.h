@@ -52,6 +52,9 @@ bool op_pause(gf_client *client, uint32_t ms);
  * the server count the pushes that it holds there. Hold the lock, after event_loop_quiesce(). */
 void ops_release_buffers(gf_client *client);
 
+/* Like gf_op_wait(), for a short request that cleans up after a call that may be interrupted. */
+gf_code op_wait_uninterrupted(gf_op *op);
+
 /* Cancels a push if none of its bytes are sent. So the connection stays. */
 void op_withdraw(struct gf_op *op);
 

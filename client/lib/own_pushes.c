@@ -169,6 +169,38 @@ static void note_ended(struct own_rounds *own, const Gradfold__V1__Push *message
         own->submitted = own->standing;
 }
 
+/* A restarted server has forgotten which connection has pushed to the open round. So the pulls that
+ * wait behind the push must name the round if they are sent again. */
+static void note_open_round(gf_client *client, const struct request *push)
+{
+    struct own_rounds *own = known_jobs_own_rounds(client, address_of(push), false);
+    if (own == NULL || !own->holds_weights)
+        return;
+    gf_push_result result;
+    push_result(push, &result);
+    if (own->submitted.exists && own->submitted.round > result.round)
+        return;
+    own->submitted = (struct own_round){true, result.round, push_message(push)->worker};
+    own->standing = own->submitted;
+    own->conflict = CONFLICT_NONE;
+    list_each (entry, &push->link->open_pulls) {
+        struct request *pull = list_entry(entry, struct request, open);
+        if (pull->order > push->order &&
+            job_addresses_are_equal(pull_address(pull), address_of(push)))
+            pull_set_own_push(pull, result.round, own->submitted.worker, false);
+    }
+}
+
+/* A repeat with another new sequence could count twice. */
+static void name_drawn_sequence(struct request *push)
+{
+    const gf_error plain = push->outcome;
+    if (plain.code == GF_DEADLINE_EXCEEDED && push_has_drawn_sequence(push))
+        report(&push->outcome, plain.code,
+               "%.400s. The push may have counted: repeat it only with the sequence %" PRIu64,
+               plain.message, push_message(push)->sequence);
+}
+
 /* -- An operation -- */
 
 static gf_code begin_push(gf_op *op, bool is_asynchronous, gf_error *error)
@@ -210,6 +242,9 @@ static void own_pushes_end(gf_op *op)
 {
     const Gradfold__V1__Push *message = push_message(op->push);
     const gf_error *outcome = &op->push->outcome;
+    name_drawn_sequence(op->push);
+    if (!message->has_round && outcome->code == GF_OK)
+        note_open_round(op->client, op->push);
     if (!message->has_round)
         return;
     if (op->watched == NULL && outcome->code == GF_CONFLICT)

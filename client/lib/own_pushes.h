@@ -3,7 +3,8 @@
  *   - A final push names the worker's earlier asynchronous pushes of its round whose outcome the
  *     program has not seen. The server refuses the final push unless they have counted.
  *   - A pull names the handle's last push to a numbered round. The server then knows which round a
- *     pull without a number means, and which worker has returned after a restart.
+ *     pull without a number means, and which worker has returned after a restart. With held
+ *     weights, a push to the open round counts too, as soon as its answer has named the round.
  *
  * The elastic loop and the collectives have their own rules, and do not use this file. */
 #pragma once

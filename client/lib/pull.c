@@ -7,6 +7,7 @@
 #include "base/bulk_copy.h"
 #include "base/checked.h"
 #include "base/shape.h"
+#include "lib/pulled_rows.h"
 #include "lib/spec.h"
 #include "lib/view.h"
 #include "link/clock.h"
@@ -32,6 +33,8 @@ struct pull_request {
     uint64_t round;
     gf_gradient *gradients;
     size_t n;
+    Gradfold__V1__RowIds **rows; /* owned; NULL with n_rows 0 */
+    size_t n_rows;
     bool no_wait;
     Gradfold__V1__Blob blob;        /* has_bytes: the pull asks for this blob of a checkpoint */
     Gradfold__V1__OwnPush own_push; /* has_round: the handle has pushed to the part */
@@ -74,6 +77,8 @@ static gf_code pull_prepare(struct link *link, struct request *request, gf_error
     op.round = pull->round;
     op.nodes = nodes;
     op.n_nodes = pull->n;
+    op.rows = pull->rows;
+    op.n_rows = pull->n_rows;
     op.blob = pull->blob.has_bytes ? &pull->blob : NULL;
     op.own_push = pull->own_push.has_round ? &pull->own_push : NULL;
     SET(&op, wait_ms, pull_wait_ms(pull, clock_now_ms()));
@@ -362,6 +367,7 @@ static void pull_request_free(struct request *request)
     gf_view_free(pull_of(request)->view);
     free(pull_of(request)->job);
     free(pull_of(request)->part);
+    free((void *)pull_of(request)->rows);
 }
 
 static const struct request_kind pull_kind = {
@@ -459,6 +465,10 @@ gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct pul
     if (pull->job == NULL || (part != NULL && pull->part == NULL) ||
         (args->view && pull->view == NULL))
         code = report(error, GF_CLIENT_NO_MEMORY, "no memory for a pull");
+    pull->n_rows = args->n_rows;
+    pull->request.needs_weights = args->n_rows > 0;
+    if (code == GF_OK && args->n_rows > 0)
+        code = pulled_rows_copy(args, &pull->rows, error);
     if (code == GF_OK)
         *request = &pull->request;
     else

@@ -4,9 +4,11 @@
  *   - after a lost connection, only the rest of a large body. */
 #include "lib/push.h"
 
+#include <errno.h>
 #include <inttypes.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/random.h>
 
 #define XXH_INLINE_ALL
 #include <xxhash.h>
@@ -49,6 +51,7 @@ struct push_request {
     size_t n_buffers;    /* 0: not all tensors lie in buffers */
     void *joined;        /* a copy of the tensors, to which `body` then points */
     bool is_in_spare;    /* the library has copied the tensors to a buffer */
+    bool has_drawn_sequence;
     gf_push_result result;
     /* The lists and texts above lie behind this structure. */
 };
@@ -381,6 +384,31 @@ static void push_find_buffers(struct push_request *push, const gf_push_args *arg
     }
 }
 
+/* The kernel draws the number, so that a forked or restored process cannot repeat it. */
+static gf_code push_draw_sequence(struct push_request *push, gf_error *error)
+{
+    uint64_t *sequence = &push->message.sequence;
+    push->has_drawn_sequence = true;
+    while (getrandom(sequence, sizeof *sequence, 0) != sizeof *sequence)
+        if (errno != EINTR)
+            return report(error, GF_CLIENT_SYSTEM, "cannot draw a sequence: %s", strerror(errno));
+    return GF_OK;
+}
+
+/* Of a retired round, the server remembers only the last final push of each worker. If a later one
+ * had replaced it, the repeat of a push to the open round would count again. Two workers whose
+ * hashes collide only wait for each other. */
+static void push_set_series(struct push_request *push)
+{
+    const Gradfold__V1__Push *message = &push->message;
+    if (!message->final)
+        return;
+    const char *part = message->part != NULL ? message->part : "";
+    const uint64_t of_job = xxh3(message->job, strlen(message->job), message->worker);
+    push->request.series = xxh3(part, strlen(part), of_job) | 1;
+    push->request.blocks_series = message->any_round;
+}
+
 gf_code push_request_new(gf_client *client, const gf_push_args *args, struct push_options options,
                          struct request **request, gf_error *error)
 {
@@ -401,6 +429,12 @@ gf_code push_request_new(gf_client *client, const gf_push_args *args, struct pus
         SET(&push->message, lacks_weight, true);
     if (options.partial_sum != NULL)
         *(push->message.partial_sum = &push->partial_sum) = *options.partial_sum;
+    if (options.is_initial) {
+        push->message.has_round = false;
+        SET(&push->message, initial, true);
+        SET(&push->message, first_element, options.first_element);
+    }
+    push_set_series(push);
     if (options.blob != NULL)
         *(push->message.blob = &push->blob) = *options.blob;
     request_begin(options.link != NULL ? options.link : client_link(client, args->job, args->part),
@@ -409,13 +443,15 @@ gf_code push_request_new(gf_client *client, const gf_push_args *args, struct pus
                   args->job, push->message.part != NULL ? push->message.part : "",
                   (int64_t)args->round, args->worker, args->final ? ", final" : "");
     code = push_add_tensors(push, args, error);
+    if (code == GF_OK && args->sequence == GF_NEW_SEQUENCE)
+        code = push_draw_sequence(push, error);
     if (code != GF_OK) {
         request_free(&push->request);
         return code;
     }
     push->message.has_body_checksum = args->checksum;
     push->message.body_checksum = args->checksum ? push_checksum(push) : 0;
-    if (!args->copy)
+    if (!args->copy && !options.is_initial)
         push_find_buffers(push, args);
     *request = &push->request;
     return GF_OK;
@@ -462,6 +498,11 @@ bool push_is_held_in_buffers(const struct request *request)
 const Gradfold__V1__Push *push_message(const struct request *request)
 {
     return &((const struct push_request *)request)->message;
+}
+
+bool push_has_drawn_sequence(const struct request *request)
+{
+    return ((const struct push_request *)request)->has_drawn_sequence;
 }
 
 void push_set_after(struct request *request, uint64_t *sequences, size_t n)

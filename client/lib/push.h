@@ -4,9 +4,11 @@
 #include "lib/client.h"
 
 struct push_options {
-    bool learns_id;     /* the handle remembers the job that answers */
-    bool is_paired;     /* a pull of the same round follows, so the reply may be delayed */
-    bool is_of_program; /* the push promises a goodbye, and says if it lacks a weight */
+    bool learns_id;         /* the handle remembers the job that answers */
+    bool is_paired;         /* a pull of the same round follows, so the reply may be delayed */
+    bool is_of_program;     /* the push promises a goodbye, and says if it lacks a weight */
+    bool is_initial;        /* the tensors are initial weights, and belong to no round */
+    uint64_t first_element; /* with is_initial: where the first tensor begins in its node */
     /* For the elastic loop. The messages are copied. NULL: none. */
     struct link *link; /* in place of the link that the name of the job gives */
     const Gradfold__V1__PartialSum *partial_sum;
@@ -32,6 +34,9 @@ bool push_is_held_in_buffers(const struct request *request);
 
 /* The arguments of the push, without its tensors. */
 const Gradfold__V1__Push *push_message(const struct request *request);
+
+/* The library has chosen the sequence, so the program does not know it. */
+bool push_has_drawn_sequence(const struct request *request);
 
 /* Names the earlier pushes that must have counted. Takes the array, which malloc() has made. Call it
  * before the submission. */

@@ -27,6 +27,8 @@ static gf_code spec_check_node(const gf_node *node, size_t id, gf_error *error)
 {
     if (node->shape == NULL && node->ndim > 0)
         return report(error, GF_INVALID_ARGUMENT, "gf_job_args: node %zu has no shape", id);
+    if (node->rows > UINT32_MAX)
+        return report(error, GF_INVALID_ARGUMENT, "gf_job_args: node %zu: `rows` is too large", id);
     /* A program for a newer library must not get a job that ignores one of its rules. */
     for (size_t i = 0; i < sizeof node->reserved / sizeof *node->reserved; i++)
         if (node->reserved[i] != 0)
@@ -46,6 +48,7 @@ static void spec_write_node(Gradfold__V1__Node *message, const gf_node *node)
     SET(message, requires_grad, !node->frozen);
     SET_IF_GIVEN(message, expected, node->expected);
     SET_IF_GIVEN(message, auxiliary, node->auxiliary);
+    SET_IF_GIVEN(message, rows, (uint32_t)node->rows);
 }
 
 static void spec_write_rules(Gradfold__V1__JobSpec *message, const gf_job_args *args)
@@ -66,6 +69,8 @@ static void spec_write_rules(Gradfold__V1__JobSpec *message, const gf_job_args *
     SET_IF_GIVEN(message, round_bytes, args->round_bytes);
     SET(message, error_feedback, args->error_feedback);
     SET(message, internal, args->internal);
+    SET_IF_GIVEN(message, holds_weights, args->holds_weights);
+    SET_IF_GIVEN(message, initial_version, args->initial_version);
 }
 
 gf_code spec_message_init(struct spec_message *spec, const gf_job_args *args, gf_error *error)

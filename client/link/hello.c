@@ -55,6 +55,7 @@ static gf_code hello_accept(struct link *link, struct request *request,
         .survives = survives(result),
         .heartbeat_ms = result->heartbeat_ms,
         .takes_goodbye = result->takes_goodbye,
+        .takes_weights = result->takes_weights,
         .lossless = result->lossless && ((struct hello *)request)->offers_lossless,
     };
     for (size_t i = 0; i < result->n_dead_ranks && i < GF_RANKS_MAX; i++)

@@ -26,6 +26,7 @@ struct hello_answer {
      * not. */
     uint32_t heartbeat_ms;
     bool takes_goodbye;
+    bool takes_weights;
     bool lossless; /* compressed or raw sections follow this answer: see lossless/sections.h */
 };
 

@@ -66,6 +66,7 @@ bool link_init(struct link *link, const struct address *address, const char *tex
     list_init(&link->awaiting);
     list_init(&link->open_pulls);
     list_init(&link->open_others);
+    list_init(&link->blockers);
     list_init(&link->segments.known);
     backoff_init(&link->backoff, options->retry_min_ms != 0 ? options->retry_min_ms : RETRY_MIN_MS,
                  options->retry_max_ms != 0 ? options->retry_max_ms : RETRY_MAX_MS, seed);

@@ -147,6 +147,7 @@ struct link {
     struct list awaiting; /* sent requests without an answer, in the order of sending */
     /* requests that are not done, in the order of submission */
     struct list open_pulls, open_others;
+    struct list blockers;     /* those of them with request.blocks_series */
     struct key_tree requests; /* by their ids, from their submission to their end */
     struct heap deadlines;
     _Atomic uint64_t last_id;  /* id of the newest request; chosen without the lock */

@@ -110,6 +110,12 @@ struct request {
      * Push: the server may have them. Pull: they are in the caller's memory. */
     uint64_t skip;
     bool exclusive; /* later requests wait for the answer, which may ask for more bytes */
+    /* The request is not sent while an earlier one of its series that blocks has no answer. The
+     * queue keeps its order, so all later requests wait too. 0: the request is in no series. */
+    uint64_t series;
+    bool blocks_series;
+    struct list blocker; /* with blocks_series: list entry in link.blockers */
+    bool needs_weights;  /* a server without held weights would ignore fields of the request */
 
     /* destination of the reply's body; an owned array that points to borrowed memory */
     struct iovec *into;

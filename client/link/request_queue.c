@@ -52,9 +52,25 @@ void request_submit(struct request *request)
     request_enqueue(link, request);
     list_append(request->kind->answer_has_body ? &link->open_pulls : &link->open_others,
                 &request->open);
+    if (request->blocks_series)
+        list_append(&link->blockers, &request->blocker);
     key_tree_insert(&link->requests, &request->by_id, request->id);
     if (request->deadline_ms != NEVER)
         heap_insert(&link->deadlines, &request->deadline, request->deadline_ms);
+}
+
+bool request_is_blocked(const struct request *request)
+{
+    if (request->series == 0 || request->state != REQUEST_QUEUED)
+        return false;
+    list_each (entry, &request->link->blockers) {
+        const struct request *blocker = list_entry(entry, struct request, blocker);
+        if (blocker->order >= request->order)
+            return false;
+        if (blocker->series == request->series)
+            return true;
+    }
+    return false;
 }
 
 /* -- Notes ------------------------------------------------------------------------------------- */
@@ -78,6 +94,8 @@ void request_done(struct request *request, const gf_error *outcome)
         link_drop(request->link);
     report_copy(&request->outcome, outcome);
     list_remove(&request->open);
+    if (request->blocks_series)
+        list_remove(&request->blocker);
     request_note(request, REQUEST_DONE);
 }
 

@@ -13,6 +13,9 @@ void request_begin(struct link *link, struct request *request, uint32_t timeout_
 
 void request_submit(struct request *request);
 
+/* Must the request wait for the answer to an earlier one? See request.series. */
+bool request_is_blocked(const struct request *request);
+
 /* -- Notes ---------------------------------------------------------------------------------------
  *
  * A note removes its request from link.queue or link.awaiting, and changes no other request. So a

@@ -42,6 +42,8 @@ bool link_send_wanted(const struct link *link)
         list_entry(link->awaiting.prev, struct request, entry)->exclusive)
         return false;
     const struct request *first = list_entry(link->queue.next, struct request, entry);
+    if (request_is_blocked(first))
+        return false;
     return link->hold_ms == 0 || first->state == REQUEST_SENDING;
 }
 
@@ -51,6 +53,11 @@ static gf_code send_check(const struct link *link, const struct request *request
     uint64_t header_max = link->server.max_header_bytes;
     uint64_t body_max = link->server.max_body_bytes;
     uint64_t header_bytes = request->head_bytes - FRAME_PREFIX_BYTES;
+    if (request->needs_weights && !link->server.takes_weights)
+        return report(error, GF_INVALID_ARGUMENT,
+                      "%s: the server %.100s is too old to hold weights: it is gradfoldd %s. "
+                      "Upgrade the server",
+                      request->kind->what, link->text, link->server.version);
     if (header_max != 0 && header_bytes > header_max)
         return report(error, GF_TOO_LARGE,
                       "the header has %" PRIu64 " bytes, the server's limit is %" PRIu64
@@ -93,6 +100,8 @@ static void send_collect(struct link *link, struct link_io *io)
         struct request *request = list_entry(last->next, struct request, entry);
         bool begins = request->sent_bytes == 0;
         if (link->hold_ms != 0 && request->state != REQUEST_SENDING)
+            return;
+        if (request_is_blocked(request))
             return;
         if (begins && !send_prepare(link, request))
             continue;

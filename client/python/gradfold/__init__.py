@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from gradfold._client.job import Job, Node, Part, Round
     from gradfold._client.operation import Operation, wait_any
     from gradfold._client.quantization import Quantized, dequantize, quantize
+    from gradfold._client.rows import Rows
     from gradfold._client.transfer import PullResult, PushResult
     from gradfold._elastic.loop import ElasticCheckpoint, ElasticLoop, LoopInfo, read_checkpoint
     from gradfold.errors import (
@@ -98,6 +99,7 @@ __all__ = [
     "Quantized",
     "ResourceExhausted",
     "Round",
+    "Rows",
     "ServerInfo",
     "ShapeMismatch",
     "StaleRound",
@@ -124,6 +126,7 @@ _MODULES = (
     "_client.job",
     "_client.operation",
     "_client.quantization",
+    "_client.rows",
     "_client.transfer",
 )
 

@@ -48,7 +48,7 @@ class NotFound(Error):
 
 
 class AlreadyExists(Error):
-    """The name of the job is in use: by a job with a different spec, or by another run's pushes."""
+    """The job's name is in use: by a different spec, another run, or an ended job's weights."""
 
     code = 5
 
@@ -108,7 +108,7 @@ class ResourceExhausted(Error):
 
 
 class DeadlineExceeded(Error, TimeoutError):
-    """The timeout expired. The server may have accepted a push: repeat the push to find out."""
+    """The timeout expired. The server may have accepted a push: repeat it with its sequence."""
 
     code = 15
 
@@ -132,7 +132,7 @@ class Unavailable(Error):
 
 
 class OutOfRange(Error):
-    """A sum is too large for the dtype of its node, or the round of a mean has no tensor."""
+    """A sum or held weights are too large for their dtype, or a mean's round has no tensor."""
 
     code = 19
 

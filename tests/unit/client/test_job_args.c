@@ -103,7 +103,7 @@ static void unknown_fields_of_larger_arguments_must_be_zero(void **state)
 
 static void unknown_fields_of_a_node_must_be_zero(void **state)
 {
-    const gf_node nodes[] = {weight, {.dtype = GF_F32, .reserved = {0, 0, 0, 1}}};
+    const gf_node nodes[] = {weight, {.dtype = GF_F32, .reserved = {0, 0, 1}}};
     const gf_job_args args = {
         .size = sizeof args, .name = "node", .nodes = nodes, .n_nodes = 2, .world_size = 1};
     gf_error error;

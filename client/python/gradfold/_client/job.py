@@ -44,6 +44,9 @@ class Node:
         requires_grad: False: the server ignores arrays for this node, and its sum is 0.
         expected: Number of arrays after which the sum can be pulled; 0: when the round is closed.
         auxiliary: True for numbers that are not gradients: the dashboard does not show their norm.
+        rows: Above 0, the node is a table of held weights: it takes `Rows`, and a pull can read
+            some of its rows. The server reserves memory for so many rows in each push and pull.
+            More rows work if it has free memory.
     """
 
     name: str
@@ -52,6 +55,7 @@ class Node:
     requires_grad: bool = True
     expected: int = 0
     auxiliary: bool = field(default=False, compare=False)  # always False after describe()
+    rows: int = 0
     # The `LeafType.library` of the array or the bfloat16 that the node was made from
     _library: str | None = field(default=None, init=False, compare=False, repr=False)
 
@@ -91,6 +95,9 @@ class Job:
     Attributes:
         job_id: A random number. If the job is deleted and re-created, it has a different id. Pushes
             and pulls with this `Job` then raise NotFound.
+        holds_weights: The job was created with `initial`.
+        version: The version of the held weights, which is the newest round that they contain. None
+            if the job holds no weights, or if its creator is still sending them.
     """
 
     part: Part
@@ -108,6 +115,8 @@ class Job:
     created: bool = False
     round_bytes: int = 0
     job_id: int = 0
+    holds_weights: bool = False
+    version: int | None = None
     # The structure of the tree that create_job() got
     _tree: Structure | None = field(default=None, compare=False, repr=False)
 
@@ -195,6 +204,7 @@ def _node_like(name: str, leaf: Any) -> Node:
     is_description = has_numpy_dtype and not hasattr(leaf, "__array__")  # jax.ShapeDtypeStruct
     if isinstance(leaf, Quantized) or is_description:
         return Node(name, leaf.shape, leaf.dtype)
+    leaves.refuse_sparse(leaf, f"node {name!r}")
     array, leaf_type = leaves.any_to_numpy(leaf)
     node = Node(name, array.shape, dtype_of_leaf(array, leaf_type, f"node {name!r}"))
     object.__setattr__(node, "_library", leaf_type.library)
@@ -212,6 +222,7 @@ def node_array(nodes: tuple[Node, ...]) -> tuple[CData, list[dict[str, Any]]]:
             "expected": unsigned(f"node {node.name!r}: expected", node.expected, 32),
             "frozen": not node.requires_grad,
             "auxiliary": bool(node.auxiliary),
+            "rows": unsigned(f"node {node.name!r}: rows", node.rows, 32),
         }
         for node in nodes
     ]
@@ -228,7 +239,8 @@ def policy_code(name: str, value: str) -> int:
 
 def _node_of(node: CData) -> Node:
     shape = tuple(node.shape[0 : node.ndim])
-    return Node(to_str(node.name), shape, NAMES[node.dtype], not node.frozen, node.expected)
+    dtype = NAMES[node.dtype]
+    return Node(to_str(node.name), shape, dtype, not node.frozen, node.expected, rows=node.rows)
 
 
 def _round_of(info: CData) -> Round:
@@ -268,5 +280,7 @@ def job_of(handle: CData, place: JobAndPart, nodes: tuple[Node, ...] | None) -> 
         rounds=tuple(_round_of(handle.rounds[i]) for i in range(handle.n_rounds)),
         created=handle.created,
         job_id=handle.id,
+        holds_weights=handle.holds_weights,
+        version=handle.version if handle.holds_weights and not handle.is_loading else None,
         **rules,
     )

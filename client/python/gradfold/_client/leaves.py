@@ -76,11 +76,24 @@ def _with_plain_dtype(array: NDArray[Any], library: str) -> tuple[NDArray[Any], 
     return array, LeafType(library)
 
 
+def is_sparse(leaf: Any) -> bool:
+    """Returns True for a sparse tensor of PyTorch."""
+    return is_instance(leaf, "torch", "Tensor") and leaf.layout != sys.modules["torch"].strided
+
+
+def refuse_sparse(leaf: object, what: str) -> None:
+    """For the leaf of a node that is no table."""
+    if is_sparse(leaf):
+        raise TypeError(
+            f"{what}: the tensor is sparse, and only a table takes sparse tensors. Create the job "
+            "with `initial` and Node(name, shape, rows=...). Or use to_dense(), or the "
+            "torch.distributed backend, which has a sparse all_reduce"
+        )
+
+
 def dense(leaf: Any) -> Any:
     """Returns a sparse tensor of PyTorch as a dense one, and anything else as it is."""
-    if is_instance(leaf, "torch", "Tensor") and leaf.layout != sys.modules["torch"].strided:
-        return leaf.to_dense()
-    return leaf
+    return leaf.to_dense() if is_sparse(leaf) else leaf
 
 
 def _from_torch(tensor: Any) -> tuple[NDArray[Any], LeafType]:

@@ -5,6 +5,8 @@ A model has hundreds of arrays, and pushes the same structure in each round. So 
 1. A `Layout` has what is equal in each round: the node, shape and dtype of each leaf, as C arrays.
    They are made and checked once, and are then only read, so that threads can share them.
 2. A call flattens its tree, finds the layout, copies a C array, and sets the addresses in the copy.
+3. Rows of tables change their number in each call. So their entries are made each time, and follow
+   those that the layout of the other leaves gives.
 """
 
 import collections
@@ -18,14 +20,21 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gradfold import errors
-from gradfold._client import arrays, leaf_memory, sum_types, trees
-from gradfold._client.arrays import Array, JobAndPart, milliseconds, unsigned
+from gradfold._client import arrays, leaf_memory, rows, sum_types, trees
+from gradfold._client.arrays import Array, JobAndPart, Key, milliseconds, unsigned
 from gradfold._client.dtypes import QUANTIZED
 from gradfold._client.ffi import CODES, ROUND_STATES, CData, Struct, ffi, lib, to_str
 from gradfold._client.guard import Guard, Owned
 from gradfold._client.job import Job, Node
 from gradfold._client.leaf_memory import KnownLeaves, Memory, Use
-from gradfold._client.leaves import LeafType, any_to_numpy, are_arrays, is_instance, refuse_masked
+from gradfold._client.leaves import (
+    LeafType,
+    any_to_numpy,
+    are_arrays,
+    is_instance,
+    refuse_masked,
+    refuse_sparse,
+)
 from gradfold._client.quantization import Quantized
 from gradfold._client.sum_memory import SparesGetter, SumMaker
 from gradfold._client.sum_types import Converter, Libraries
@@ -61,7 +70,7 @@ class PullResult:
     """The result of a pull. `result["weight"]` is short for `result.arrays["weight"]`.
 
     Attributes:
-        round: The round of the sums.
+        round: The round of the sums, or the version of held weights.
         state: State of the round: "open", "closing" or "closed".
         arrays: A tree with an array or a `Quantized` for each node. `Client.pull()` describes its
             structure.
@@ -143,6 +152,19 @@ def flatten_into(into: Tree) -> tuple[list[Any] | None, Structure]:
     return leaves, structure
 
 
+def keys_of(structure: Structure) -> list[Key]:
+    """Returns the id or the name of the node for each leaf."""
+    paths = trees.paths(structure)
+    is_id = [trees.is_node_id(structure, path) for path in paths]
+    named = [path for path, path_is_id in zip(paths, is_id) if not path_is_id]
+    are_pairs = structure.rebuild is _build_pairs
+    names = iter(map(trees.node_name, named) if are_pairs else trees.node_names(named))
+    return [
+        unsigned("node", int(path[0]), 64) if path_is_id else next(names)
+        for path, path_is_id in zip(paths, is_id)
+    ]
+
+
 # -- Layouts --------------------------------------------------------------------------------------
 
 
@@ -210,28 +232,111 @@ class Layout:
 
     Attributes:
         is_whole_job: The structure names each node once, so it can also hold the job's sums.
+        tables: The indices of the leaves whose nodes are tables.
     """
 
     def __init__(self, job: Job, structure: Structure):
         self.structure = structure
-        self._job_nodes = job.nodes  # `Layouts` uses their id(), which must stay unique
-        paths = trees.paths(structure)
-        is_id = [trees.is_node_id(structure, path) for path in paths]
-        named = [path for path, path_is_id in zip(paths, is_id) if not path_is_id]
-        are_pairs = structure.rebuild is _build_pairs
-        names = iter(map(trees.node_name, named) if are_pairs else trees.node_names(named))
-        self.ids = [
-            unsigned("node", int(path[0]), 64) if path_is_id else job.id(next(names))
-            for path, path_is_id in zip(paths, is_id)
-        ]
+        self._job = job  # `Layouts` uses the id() of its nodes, which must stay unique
+        keys = keys_of(structure)
+        self.ids = list(map(job.id, keys))
         self.nodes = [job.node(node_id) for node_id in self.ids]
-        self.is_whole_job = not are_pairs and not any(is_id) and len(paths) == len(job.nodes)
+        are_names = structure.rebuild is not _build_pairs and _are_all(keys, (str,))
+        self.is_whole_job = are_names and len(keys) == len(job.nodes)
+        self.tables = tuple(index for index, node in enumerate(self.nodes) if node.rows)
+        self._without: dict[tuple[int, ...], Layout] = {}
+        self._with_tables: dict[tuple[int, ...], Layout] = {}
         self._latest_push = _NO_LEAVES, _NO_TENSORS
         self._latest_targets = _NO_LEAVES
         self._converter: Converter | None = None
 
     def _title(self, index: int) -> str:
         return f"node {self.nodes[index].name or self.ids[index]!r}"
+
+    def without(self, places: tuple[int, ...]) -> "Layout":
+        """Returns a flat layout of the leaves that are not at these places."""
+        if places not in self._without:
+            ids = tuple(_others(self.ids, places))
+            self._without[places] = Layout(self._job, Structure(ids, rebuild=_build_pairs))
+        return self._without[places]
+
+    def with_tables(self, node_ids: tuple[int, ...]) -> "Layout":
+        """Returns this layout without the tables that are not among these nodes."""
+        if node_ids not in self._with_tables:
+            is_kept = (not node.rows or i in node_ids for i, node in zip(self.ids, self.nodes))
+            self._with_tables[node_ids] = Layout(self._job, trees.select(self.structure, is_kept))
+        return self._with_tables[node_ids]
+
+    def tensors_with_rows(self, leaves: list[Any]) -> tuple[CData, Libraries, object]:
+        """Returns the gf_tensor[] of a push to tables, its libraries, and what it borrows."""
+        entries = ffi.new("gf_tensor[]", len(leaves) + len(self.tables))
+        count = len(leaves) - len(self.tables)
+        libraries: dict[int, str] = {}
+        borrowed: list[object] = []
+        if count:
+            dense, tensors, memory = self.without(self.tables).tensors(_others(leaves, self.tables))
+            ffi.memmove(entries, dense, ffi.sizeof(dense))
+            libraries.update(tensors.libraries)
+            borrowed += tensors, memory
+        for index in self.tables:
+            node_id, node = self.ids[index], self.nodes[index]
+            ids, values, leaf_type = rows.pushed(leaves[index], node)
+            dtype = node.dtype
+            if leaf_type is not None:
+                dtype = arrays.dtype_of_leaf(
+                    values, leaf_type, f"cannot push to {self._title(index)}"
+                )
+                libraries[node_id] = leaf_type.library
+            shape = ffi.new("uint64_t[]", values.shape)  # its first dimension is that of the ids
+            ids_data, values_data = ffi.from_buffer(ids), ffi.from_buffer(values)
+            entries[count] = node_id, lib.GF_I64, shape, 1, ids_data
+            entries[count + 1] = node_id, CODES[dtype], shape, values.ndim, values_data
+            count += 2
+            borrowed += shape, ids_data, values_data
+        return entries, libraries, borrowed
+
+    def gradients_with_rows(
+        self, asked: Mapping[int, rows.Ids], targets: list[Any] | None, spares: SparesGetter
+    ) -> tuple[list[Any], CData, CData, object]:
+        """Returns the array of each leaf, the gf_gradient[], the gf_rows[], and what they borrow.
+
+        Args:
+            asked: The ids of some tables among the leaves.
+            targets: The program's array for each leaf, or None for new arrays.
+        """
+        places = tuple(index for index in self.tables if self.ids[index] in asked)
+        if len(places) < len(asked):
+            missing = self._job.node(min(asked.keys() - self.ids))
+            raise ValueError(f"cannot pull rows of {missing.name!r}: `into` lacks this table")
+        entries, row_entries = (
+            ffi.new("gf_gradient[]", len(self.ids)),
+            ffi.new("gf_rows[]", len(places)),
+        )
+        count = len(self.ids) - len(places)
+        sums: list[Any] = []
+        borrowed: list[object] = []
+        if count:
+            if targets is None:
+                whole_sums, whole = self.without(places).new_sums(spares)
+            else:
+                whole_sums = _others(targets, places)
+                whole, memory = self.without(places).targets(whole_sums)
+                borrowed.append(memory)
+            ffi.memmove(entries, whole, ffi.sizeof(whole))
+            sums += whole_sums
+        for number, index in enumerate(places):
+            node, ids = self.nodes[index], asked[self.ids[index]]
+            shape = ids.shape + node.shape[1:]
+            if targets is None:
+                array = arrays.empty(shape, node.dtype)
+            else:
+                array = self._checked_target(targets[index], index, shape)
+            sums.insert(index, array if targets is None else targets[index])
+            data, ids_data = ffi.from_buffer(array), ffi.from_buffer("int64_t[]", ids)
+            entries[count + number] = self.ids[index], CODES[node.dtype], data, len(data)
+            row_entries[number] = count + number, ids_data, ids.size
+            borrowed += data, ids_data
+        return sums, entries, row_entries, borrowed
 
     def tensors(self, leaves: list[Any]) -> tuple[CData, _Tensors, Memory]:
         """Returns the gf_tensor of each leaf, and the shapes and the memory that they borrow."""
@@ -325,26 +430,47 @@ class Layout:
 
     def _checked_targets(self, leaves: list[Any], places: Sequence[int]) -> Memory:
         """Raises unless the library can write the sums of the nodes to the leaves at the places."""
-        targets = [_memory_of_target(leaves[index]) for index in places]
-        for index, leaf in zip(places, targets):
-            what, node = f"cannot pull {self._title(index)}", self.nodes[index]
-            if is_instance(leaves[index], "torch", "Tensor") and leaves[index].is_neg():
-                raise ValueError(f"{what}: the tensor is a negated view. Use tensor.resolve_neg()")
-            arrays.check_writeable(leaf, what)
-            dtype = arrays.dtype_name(leaf.dtype, what, may_be_bits=True)
-            if dtype != node.dtype or leaf.shape != node.shape:
-                raise errors.BufferMismatch(
-                    f"{what}: the node is {node.dtype} of the shape {node.shape}, "
-                    f"and the array is {dtype} of the shape {leaf.shape}"
-                )
-        return leaf_memory.of_arrays(targets)
+        return leaf_memory.of_arrays(
+            [self._checked_target(leaves[i], i, self.nodes[i].shape) for i in places]
+        )
+
+    def _checked_target(self, leaf: Any, index: int, shape: tuple[int, ...]) -> Any:
+        """Returns the memory of a leaf, which must have the shape and the dtype of its node."""
+        target = _memory_of_target(leaf)
+        what, node = f"cannot pull {self._title(index)}", self.nodes[index]
+        if is_instance(leaf, "torch", "Tensor") and leaf.is_neg():
+            raise ValueError(f"{what}: the tensor is a negated view. Use tensor.resolve_neg()")
+        arrays.check_writeable(target, what)
+        dtype = arrays.dtype_name(target.dtype, what, may_be_bits=True)
+        if dtype != node.dtype or target.shape != shape:
+            pulled = "the node is" if shape == node.shape else "the rows are"
+            raise errors.BufferMismatch(
+                f"{what}: {pulled} {node.dtype} of the shape {shape}, "
+                f"and the array is {dtype} of the shape {target.shape}"
+            )
+        return target
+
+
+def _others(items: Sequence[Any], places: tuple[int, ...]) -> list[Any]:
+    """Returns the items that are not at these places, which must ascend."""
+    others = list(items)
+    for place in reversed(places):
+        del others[place]
+    return others
 
 
 def _contribution(leaf: Any, node: Node) -> tuple[Array, LeafType]:
     """Returns a leaf as a C-contiguous array."""
     if isinstance(leaf, Quantized):
         return leaf, LeafType("numpy")
-    refuse_masked(leaf, f"cannot push to node {node.name!r}")
+    what = f"cannot push to node {node.name!r}"
+    if isinstance(leaf, rows.Rows):
+        raise TypeError(
+            f"{what}: only a table takes Rows. Create the job with `initial` and "
+            "Node(name, shape, rows=...)"
+        )
+    refuse_masked(leaf, what)
+    refuse_sparse(leaf, what)
     array, leaf_type = any_to_numpy(arrays.with_dtype_of_node(leaf, node.dtype))
     if type(leaf) in (int, float):
         leaf_type = LeafType("number")
@@ -427,7 +553,7 @@ class Push:
         leaves: list[Any],
         round: int | None,
         worker: int,
-        sequence: int,
+        sequence: int | None,
         final: bool,
         checksum: bool,
         scalars: Scalars,
@@ -438,16 +564,24 @@ class Push:
         if type(weight) is not int or not 1 <= weight <= WEIGHT_MAX:
             weight = _checked_weight(weight)
         self.place, self.job_id, self.layout = place, job_id, layout
-        entries, tensors, memory = layout.tensors(leaves)
-        self.libraries = tensors.libraries
+        memory: object
+        if layout.tables:
+            tensors = _NO_TENSORS
+            entries, self.libraries, memory = layout.tensors_with_rows(leaves)
+        else:
+            entries, tensors, memory = layout.tensors(leaves)
+            self.libraries = tensors.libraries
         self._memories = [memory]
         new_arguments, job = _common_fields("gf_push_args", place, job_id)
         pointer = new_arguments()
         pointer.round = lib.GF_OPEN_ROUND if round is None else unsigned("round", round, 64)
         pointer.worker = unsigned("worker", worker, 32)
-        pointer.sequence = unsigned("sequence", sequence, 64)
+        if sequence is None:
+            pointer.sequence = lib.GF_NEW_SEQUENCE
+        else:
+            pointer.sequence = unsigned("sequence", sequence, 64)
         pointer.final, pointer.checksum = bool(final), bool(checksum)
-        pointer.tensors, pointer.n_tensors = entries, len(leaves)
+        pointer.tensors, pointer.n_tensors = entries, len(entries)
         if timeout is not None:
             pointer.timeout_ms = milliseconds(timeout)
         pointer.weight = weight
@@ -471,7 +605,9 @@ class Push:
         fields = self.arguments.pointer
         round_text = "open round" if fields.round == lib.GF_OPEN_ROUND else f"round {fields.round}"
         job = to_str(fields.job)
-        return f"job {job}, {round_text}, worker {fields.worker}, sequence {fields.sequence}"
+        is_new = fields.sequence == lib.GF_NEW_SEQUENCE
+        sequence_text = "new sequence" if is_new else f"sequence {fields.sequence}"
+        return f"job {job}, {round_text}, worker {fields.worker}, {sequence_text}"
 
 
 class Pull:
@@ -482,6 +618,7 @@ class Pull:
         targets: The program's array for each leaf, or None for new arrays. A view ignores them.
         spares: Returns memory for new arrays.
         libraries: The library of each new array. None, or an empty list, means a NumPy array.
+        asked: The ids for each table of which only some rows are pulled.
     """
 
     def __init__(
@@ -496,18 +633,24 @@ class Pull:
         wait: bool,
         view: bool,
         timeout: float | None,
+        asked: Mapping[int, rows.Ids] | None,
     ):
         if not layout.nodes:
             raise ValueError("cannot pull: no node is given")
-        self._layout, self._libraries = layout, libraries
+        self._layout = layout
+        self._libraries = libraries if view or targets is None else []
         self._sums: Sequence[Array]
-        borrowed = None
-        if view:
+        borrowed = row_entries = None
+        if asked:
+            self._sums, self._entries, row_entries, borrowed = layout.gradients_with_rows(
+                asked, targets, spares
+            )
+        elif view:
             self._sums, self._entries = [], layout.gradients.copy()
         elif targets is None:
             self._sums, self._entries = layout.new_sums(spares)
         else:
-            self._sums, self._libraries = targets, []
+            self._sums = targets
             self._entries, borrowed = layout.targets(targets)
         new_arguments, job = _common_fields("gf_pull_args", place, job_id)
         pointer = new_arguments()
@@ -516,7 +659,10 @@ class Pull:
         pointer.no_wait, pointer.view = not wait, bool(view)
         if timeout is not None:
             pointer.timeout_ms = milliseconds(timeout)
-        self.arguments = Struct.around(pointer, (place, job, self._entries, self._sums, borrowed))
+        if row_entries is not None:
+            pointer.rows, pointer.n_rows = row_entries, len(row_entries)
+        kept = place, job, self._entries, self._sums, row_entries, borrowed
+        self.arguments = Struct.around(pointer, kept)
 
     def result(self, result: CData, guard: Guard) -> PullResult:
         """Makes trees from a gf_pull_result, and takes its view."""

@@ -6,6 +6,7 @@ containers. This module imports no framework.
 """
 
 import collections
+import itertools
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -190,6 +191,28 @@ def _unflatten_from(leaves: Iterator[Any], structure: Structure | None) -> Tree:
         children = iter([_unflatten_from(leaves, child) for child in structures])
     by_key = dict(zip(keys, children))
     return by_key if rebuild is dict else rebuild(by_key)
+
+
+def select(structure: Structure, is_kept: Iterator[bool]) -> Structure:
+    """Removes leaves. A dict loses their keys, and other containers get None in their place.
+
+    Args:
+        is_kept: One value for each leaf, in the order of `flatten()`.
+    """
+    is_dict = structure.rebuild is dict or (
+        isinstance(structure.rebuild, _MappingBuilder)
+        and issubclass(structure.rebuild.container_type, dict)
+    )
+    children: dict[Any, Structure | None] = {}
+    for key, child in itertools.zip_longest(structure.keys, structure.children):
+        if child is not None:
+            children[key] = select(child, is_kept)
+        elif next(is_kept):
+            children[key] = None
+        elif not is_dict:
+            children[key] = _STRUCTURE_OF_NONE
+    structures = tuple(children.values())
+    return Structure(tuple(children), structures if any(structures) else (), structure.rebuild)
 
 
 def paths(structure: Structure | None, with_none: bool = False) -> list[Path]:

@@ -1,0 +1,98 @@
+"""Turns the argument `initial` of `create_job()` into tensors, which the library loads."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gradfold import errors
+from gradfold._client import arrays, leaves, transfer, trees
+from gradfold._client.dtypes import DTYPES, NUMPY
+from gradfold._client.ffi import CODES, CData, ffi
+from gradfold._client.job import Node
+from gradfold._client.leaves import LeafType
+from gradfold._client.trees import Tree
+
+_NAMED_MAX = 20  # the number of entries that one message names
+
+
+def _refuse_integers(what: str, names: Sequence[str]) -> None:
+    if not names:
+        return
+    listed = ", ".join(map(repr, names[:_NAMED_MAX]))
+    if len(names) > _NAMED_MAX:
+        listed += f" and {len(names) - _NAMED_MAX} more"
+    raise errors.InvalidArgument(
+        f"{what}: weights are float32 or float64, but these entries are integers: {listed}. "
+        "Convert those that are weights. Leave counters out of the nodes and of `initial`: "
+        "{name: t for name, t in model.state_dict().items() if t.is_floating_point()}"
+    )
+
+
+def _widened(array: NDArray[Any], dtype: str, node: Node) -> tuple[NDArray[Any], str]:
+    """Converts a narrower float to the dtype of its node, which changes no value."""
+    bits, node_bits = DTYPES[dtype].mantissa_bits, DTYPES[node.dtype].mantissa_bits
+    if node.dtype not in ("f32", "f64") or not 0 < bits < node_bits:
+        return array, dtype
+    if dtype == "bf16":
+        array = np.asarray(array.astype(np.uint32) << np.uint32(16)).view(np.float32)
+    return array.astype(NUMPY[node.dtype], copy=False), node.dtype
+
+
+class InitialWeights:
+    """The arrays of `initial`.
+
+    Attributes:
+        libraries: After `tensors()`, the library in which a pull returns each node.
+
+    Raises:
+        InvalidArgument: Some arrays are not floats.
+    """
+
+    def __init__(self, job: str, tree: Tree):
+        self._what = f"cannot create job {job!r}"
+        self._leaves, structure = transfer.flatten_tensors(trees.as_container(tree, "initial"))
+        self._keys = transfer.keys_of(structure)
+        self._arrays: list[tuple[NDArray[Any], LeafType]] = []
+        for leaf in self._leaves:
+            leaves.refuse_masked(leaf, self._what)
+            self._arrays.append(leaves.any_to_numpy(leaves.dense(leaf)))
+        integers = [
+            str(key)
+            for key, (array, leaf_type) in zip(self._keys, self._arrays)
+            if array.dtype.kind in "iub" and not leaf_type.detail and leaf_type.library != "number"
+        ]
+        _refuse_integers(self._what, integers)
+        self.libraries: dict[int, str] = {}
+
+    def tensors(self, nodes: Sequence[Node]) -> tuple[CData, list[object]]:
+        """Returns a gf_tensor[], and the owners of its shapes and data, which must live as long."""
+        _refuse_integers(self._what, [node.name for node in nodes if node.dtype in ("i32", "i64")])
+        ids: dict[int | str, int] = {i: i for i in range(len(nodes))}
+        ids |= {node.name: i for i, node in enumerate(nodes) if node.name}
+        entries = ffi.new("gf_tensor[]", len(self._keys))
+        owners: list[object] = []
+        for entry, key, leaf, (array, leaf_type) in zip(
+            entries, self._keys, self._leaves, self._arrays
+        ):
+            if key not in ids:
+                raise errors.UnknownNode(f"{self._what}: `initial` has {key!r}, which is no node")
+            node = nodes[ids[key]]
+            array = (
+                arrays.with_dtype_of_node(leaf, node.dtype) if type(leaf) in (int, float) else array
+            )
+            array = np.asarray(array)
+            dtype = arrays.dtype_of_leaf(array, leaf_type, f"{self._what}: {key!r}")
+            array, dtype = _widened(array, dtype, node)
+            shape = ffi.new("uint64_t[]", array.shape)
+            data = ffi.from_buffer(np.asarray(array, order="C"))
+            entry.node, entry.dtype = ids[key], CODES[dtype]
+            entry.shape, entry.ndim, entry.data = shape, array.ndim, data
+            owners += shape, data
+            self.libraries[ids[key]] = leaf_type.library
+        # The nodes that begin at zero come back like the others.
+        frameworks = [name for name in self.libraries.values() if name in ("torch", "jax", "mlx")]
+        if frameworks:
+            self.libraries = dict.fromkeys(range(len(nodes)), frameworks[0]) | self.libraries
+        return entries, owners

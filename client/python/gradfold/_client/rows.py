@@ -1,0 +1,132 @@
+"""Rows of tables, as a push and a pull name them."""
+
+import math
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gradfold import errors
+from gradfold._client import leaves, trees
+from gradfold._client.dtypes import NUMPY
+from gradfold._client.job import Job, Node
+from gradfold._client.leaves import LeafType
+from gradfold._client.trees import Path, Tree
+
+Ids = NDArray[np.int64]
+
+_INT64 = np.dtype(np.int64)
+
+
+@dataclass(frozen=True, eq=False)
+class Rows:
+    """Changes to some rows of a table. In a push, it stands where the table's array would.
+
+    Attributes:
+        ids: Indices of the table's first dimension, as an array or a list of integers with any
+            shape. The values of a repeated id are all added. A push has at most 16,777,215 ids for
+            each table.
+        values: An array with a row for each id. For ids of the shape (4, 8) and a table of the
+            shape (1000, 32), it has the shape (4, 8, 32).
+    """
+
+    ids: Any
+    values: Any
+
+
+def _checked_ids(given: Any, what: str) -> Ids:
+    """Returns ids in their shape, as the library needs them."""
+    if type(given) is np.ndarray and given.dtype == _INT64:  # the usual case
+        return np.asarray(given, order="C")
+    leaves.refuse_masked(given, what)
+    ids, leaf_type = leaves.any_to_numpy(given)
+    if ids.size > 0 and (ids.dtype.kind not in "iu" or leaf_type.detail):
+        raise TypeError(f"{what}: ids must be integers, not {leaf_type.detail or ids.dtype}")
+    return np.asarray(ids, _INT64, order="C")
+
+
+# -- Pushes ---------------------------------------------------------------------------------------
+
+
+def _of_sparse(tensor: Any, table: Node, what: str) -> Rows:
+    """Does not coalesce, because that would round the sum of a repeated row."""
+    if tensor.shape != table.shape:
+        raise errors.ShapeMismatch(f"{what}: shape {tuple(tensor.shape)}, expected {table.shape}")
+    tensor = tensor.detach()
+    if tensor.layout != sys.modules["torch"].sparse_coo:
+        tensor = tensor.to_sparse_coo()
+    indices, values = tensor._indices(), tensor._values()
+    if len(indices) == 1:
+        return Rows(indices[0], values)
+    whole_rows = values.new_zeros((len(values), *table.shape[1:]))  # each has one of the values
+    places = sys.modules["torch"].arange(len(values), device=values.device)
+    whole_rows[(places, *indices[1:])] = values
+    return Rows(indices[0], whole_rows)
+
+
+def pushed(leaf: Any, table: Node) -> tuple[Ids, NDArray[Any], LeafType | None]:
+    """Returns n ids, their n rows, and the type of the rows unless they were Python's numbers."""
+    what = f"cannot push to the table {table.name!r}"
+    if not isinstance(leaf, Rows):
+        if not leaves.is_sparse(leaf):
+            raise errors.ShapeMismatch(
+                f"{what}: a table takes gradfold.Rows(ids, values), or a sparse tensor such as the "
+                "gradient of nn.Embedding(..., sparse=True)"
+            )
+        leaf = _of_sparse(leaf, table, what)
+    ids = _checked_ids(leaf.ids, what)
+    flat_shape = (ids.size, *table.shape[1:])
+    leaf_type = None
+    if type(leaf.values) in (list, tuple, int, float):
+        values = np.asarray(leaf.values, NUMPY[table.dtype])
+    else:
+        leaves.refuse_masked(leaf.values, what)
+        values, leaf_type = leaves.any_to_numpy(leaf.values)
+    shape = ids.shape + table.shape[1:]
+    if values.shape not in (shape, flat_shape) and not values.size == math.prod(shape) == 0:
+        raise errors.ShapeMismatch(
+            f"{what}: ids of the shape {ids.shape} need values of the shape {shape}, "
+            f"not {values.shape}"
+        )
+    return ids.reshape(-1), np.asarray(values, order="C").reshape(flat_shape), leaf_type
+
+
+# -- Pulls ----------------------------------------------------------------------------------------
+
+
+def _named_nodes(job: Job, tree: Tree, path: Path) -> Iterator[tuple[int, Any]]:
+    """A list can be a container, or ids. So a subtree is ids if its path is the name of a node."""
+    container = trees.open_container(tree)
+    if container is None:
+        raise errors.UnknownNode(f"job {job.name} has no node named {trees.node_name(path)!r}")
+    for key, child in container.children.items():
+        if child is None:
+            continue
+        is_id = not path and container.kind == "dict" and isinstance(key, (int, np.integer))
+        name = key if not path and key in job._ids else trees.node_name((*path, key))
+        if is_id or name in job._ids:
+            yield job.id(key if is_id else name), child
+        else:
+            yield from _named_nodes(job, child, (*path, key))
+
+
+def asked(job: Job, rows: Tree) -> dict[int, Ids]:
+    """Returns the ids for each node in the argument `rows` of a pull."""
+    if trees.open_container(rows) is None:
+        raise TypeError(f"rows must be a dict such as {{'table': ids}}, not {type(rows).__name__}")
+    ids_of_node = {}
+    for node_id, ids in _named_nodes(job, rows, ()):
+        node = job.node(node_id)
+        what = f"cannot pull rows of node {node.name or node_id!r}"
+        if not node.rows:
+            raise errors.InvalidArgument(
+                f"{what}: it is no table. Create it as Node(name, shape, rows=...), in a job with "
+                "`initial`"
+            )
+        if node_id in ids_of_node:
+            raise ValueError(f"{what} twice: give either its name or its id")
+        ids_of_node[node_id] = _checked_ids(ids, what)
+    return ids_of_node
