@@ -42,6 +42,8 @@ struct core *core_new(const struct core_config *config)
         core->config.segments_max = LIMIT_SEGMENTS;
     if (config->backlog_bytes_min == 0)
         core->config.backlog_bytes_min = DEFAULT_BACKLOG_BYTES_MIN;
+    if (config->logged_bytes_min == 0)
+        core->config.logged_bytes_min = DEFAULT_LOGGED_BYTES_MIN;
     if (config->continue_bytes_min == 0)
         core->config.continue_bytes_min = DEFAULT_CONTINUE_BYTES_MIN;
     if (config->job_timeout_ms == 0)

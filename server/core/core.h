@@ -39,6 +39,7 @@ struct core_config {
     /* Smaller pushes do not continue after a lost connection. 0: DEFAULT_CONTINUE_BYTES_MIN */
     uint64_t continue_bytes_min;
     uint64_t backlog_bytes_min; /* less staging needs no early fold; 0: DEFAULT_BACKLOG_BYTES_MIN */
+    uint64_t logged_bytes_min;  /* of pushes between two snapshots; 0: DEFAULT_LOGGED_BYTES_MIN */
     bool records;               /* fill update.records for a store, and send it ACTION_STORE */
     bool uses_segments;         /* large sums are in segments, which clients can map */
     /* The server begins in STAGE_WAITING, because a worker can come before its member's command. */

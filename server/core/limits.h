@@ -6,16 +6,17 @@
 
 /* -- Options of gradfoldd -- */
 
-#define MEMORY_BYTES_MIN        (UINT64_C(16) << 20)
-#define MEMORY_BYTES_MAX        (UINT64_C(1) << 50)
-#define DEFAULT_MAX_BODY_BYTES  (UINT64_C(2) << 30)
-#define IDLE_MS_MIN             UINT64_C(100)
-#define IDLE_MS_MAX             (UINT64_C(24) * 60 * 60 * 1000)
-#define DEFAULT_IDLE_MS         UINT64_C(60000)
-#define DEFAULT_MIN_RATE        (UINT64_C(16) << 10)
-#define JOB_TIMEOUT_MS_MAX      (UINT64_C(365) * 24 * 60 * 60 * 1000)
-#define DEFAULT_JOB_TIMEOUT_MS  (UINT64_C(15) * 60 * 1000)
-#define DEFAULT_SHARE_BYTES_MIN (UINT64_C(64) << 10) /* smaller results are sent, not shared */
+#define MEMORY_BYTES_MIN         (UINT64_C(16) << 20)
+#define MEMORY_BYTES_MAX         (UINT64_C(1) << 50)
+#define DEFAULT_MAX_BODY_BYTES   (UINT64_C(2) << 30)
+#define IDLE_MS_MIN              UINT64_C(100)
+#define IDLE_MS_MAX              (UINT64_C(24) * 60 * 60 * 1000)
+#define DEFAULT_IDLE_MS          UINT64_C(60000)
+#define DEFAULT_MIN_RATE         (UINT64_C(16) << 10)
+#define JOB_TIMEOUT_MS_MAX       (UINT64_C(365) * 24 * 60 * 60 * 1000)
+#define DEFAULT_JOB_TIMEOUT_MS   (UINT64_C(15) * 60 * 1000)
+#define DEFAULT_LOGGED_BYTES_MIN (UINT64_C(4) << 20)  /* fewer pushes are not worth a snapshot */
+#define DEFAULT_SHARE_BYTES_MIN  (UINT64_C(64) << 10) /* smaller results are sent, not shared */
 enum {
     DEFAULT_MAX_CONNECTIONS = 10000,
     MAX_CONNECTIONS_MAX = 1000000,

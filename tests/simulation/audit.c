@@ -36,7 +36,7 @@ static void audit_push(struct sim *sim, const struct request *r, const struct me
 void audit_pull(struct sim *sim, const struct request *r)
 {
     if (!r->has_audit || r->job->spec.rules.reduction != REDUCTION_SUM || r->job->weighted ||
-        sim->deleted[r->job - sim->plan.jobs])
+        r->job->spec.rules.holds_weights || sim->deleted[r->job - sim->plan.jobs])
         return;
     for (const struct message *m = sim->messages; m != NULL; m = m->next)
         if (m->planned && m->job == r->job && m->offer.round == r->round)

@@ -76,7 +76,8 @@ static bool may_fold_again(const struct sim *sim)
 {
     bool carries = false;
     for (unsigned i = 0; i < sim->plan.n_jobs; i++)
-        carries |= sim->plan.jobs[i].spec.rules.error_feedback;
+        carries |= sim->plan.jobs[i].spec.rules.error_feedback ||
+                   sim->plan.jobs[i].spec.rules.holds_weights;
     return carries && sim->update.wake_at_ms <= sim->now_ms + 10;
 }
 

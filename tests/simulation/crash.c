@@ -76,6 +76,7 @@ void crash_restart(struct sim *sim)
     sim->crashing = false;
     sim->wake_at_ms = NO_WAKE;
     core_stats(sim->rig.core, &sim->stats);
+    expect_loader_lost(sim, NULL);
     model_restart(&sim->model, sim->now_ms);
     server_submit(sim, &(struct event){.kind = EVENT_TICK});
 }

@@ -48,13 +48,30 @@ static void before_push(struct sim *sim, struct request *r, struct model_job *jo
     sim->verdict_due = sim->verdict.code != CODE_OK || (sim->verdict.repeated && !compares);
 }
 
+/* A client that sends initial weights on another connection has given up that of the loader. */
+static void before_foreign_weights(struct sim *sim, struct request *r, struct model_job *job)
+{
+    const uint64_t client = r->wire->peer->client_id;
+    if (job->loader != NULL && client != 0 && job->loader->client_id == client)
+        delete_job(sim, job);
+    sim->verdict = says(CODE_STALE_ROUND);
+    sim->verdict_due = true;
+}
+
+void expect_loader_lost(struct sim *sim, const struct peer *peer)
+{
+    for (struct model_job *job = sim->model.jobs; job != NULL; job = job->next)
+        if (!job->deleted && (peer != NULL ? job->loader == peer : model_is_loading(job)))
+            delete_job(sim, job);
+}
+
 static void before_close(struct sim *sim, struct request *r, struct model_job *job)
 {
     struct model_round *round = job == NULL ? NULL : model_round(job, r->close.round);
     sim->verdict = says(CODE_OK);
     if (job == NULL)
         sim->verdict.code = CODE_NOT_FOUND;
-    else if (!r->close.has_round)
+    else if (!r->close.has_round || model_is_loading(job))
         sim->verdict.code = CODE_INVALID_ARGUMENT;
     else if (round == NULL)
         sim->verdict.code = r->close.round < job->n_rounds ? CODE_NOT_FOUND : CODE_FUTURE_ROUND;
@@ -69,6 +86,7 @@ static void before_other(struct sim *sim, struct request *r, struct model_job *j
     if (r->kind == EVENT_CREATE_JOB && job == NULL) {
         r->admitted = model_create(&sim->model, r->job);
         r->admitted->used_ms = sim->now_ms;
+        r->admitted->loader = r->job->spec.rules.holds_weights ? r->wire->peer : NULL;
         sim->verdict.repeated = true; /* the job will be created */
     } else if (r->kind == EVENT_DELETE_JOB && job != NULL) {
         delete_job(sim, job);
@@ -87,6 +105,9 @@ static void before_request(struct sim *sim, struct request *r)
     if (sim->stopping) {
         sim->verdict = says(CODE_UNAVAILABLE);
         sim->verdict_due = true;
+    } else if (r->kind == EVENT_PUSH && r->message->offer.is_initial && job != NULL &&
+               job->loader != r->wire->peer) {
+        before_foreign_weights(sim, r, job);
     } else if (r->kind == EVENT_PUSH) {
         before_push(sim, r, job);
     } else if (r->kind == EVENT_PULL) {
@@ -102,6 +123,8 @@ void expect_before(struct sim *sim, struct request *r, const struct event *event
 {
     if (event->kind == EVENT_STOP)
         sim->stopping = true;
+    if (event->kind == EVENT_PEER_LOST)
+        expect_loader_lost(sim, event->peer);
     if (event->kind <= EVENT_CLOSE_ROUND)
         before_request(sim, r);
     if (event->kind == EVENT_BODY_COMPLETE && !r->replied &&
@@ -146,6 +169,12 @@ static bool push_may_be_refused(struct sim *sim, const struct request *r, const 
 /* Counts the push that the server has accepted. */
 static bool accepted_is_right(struct sim *sim, const struct request *r, const struct reply *reply)
 {
+    if (r->message->offer.is_initial) {
+        r->admitted->initial = r->message;
+        r->admitted->loader = NULL;
+        model_start_closing(r->admitted, model_open(r->admitted));
+        return reply->verdict == VERDICT_ACCEPTED;
+    }
     const struct counted *counted = model_count(r->admitted, r->message, r->round, sim->now_ms);
     sim->accepted++;
     sim->tight += is_honest(r) && sim->stats.memory_used >= sim->stats.memory_max;
@@ -260,6 +289,7 @@ void expect_reply(struct sim *sim, struct request *r, const struct reply *reply)
     r->replied = true;
     r->code = reply->error.code;
     r->verdict = reply->verdict;
+    r->has_created = reply->created;
     r->received = reply->received;
     r->reply_round = reply->round;
     sim->refused += r->code != CODE_OK;

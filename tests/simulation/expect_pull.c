@@ -33,7 +33,9 @@ static enum code find_round(struct request *r, struct model_round **round)
     struct model_job *job = r->admitted;
     if (job == NULL)
         return CODE_NOT_FOUND;
-    if (r->ask.has_round) {
+    if (r->job->spec.rules.holds_weights && r->ask.round + 2 < job->n_rounds) {
+        *round = &job->rounds[job->n_rounds - 2]; /* the newest round that has begun to close */
+    } else if (r->ask.has_round) {
         *round = model_round(job, r->ask.round);
         if (*round == NULL)
             return r->ask.round < job->n_rounds ? CODE_NOT_FOUND : CODE_FUTURE_ROUND;
@@ -65,6 +67,8 @@ void expect_pull(struct sim *sim, struct request *r)
     r->deadline_ms = sim->now_ms + r->ask.wait_ms;
     if (code != CODE_OK)
         return;
+    if (r->job->spec.rules.holds_weights && r->ask.wait_ms == 0 && round->state == MODEL_CLOSING)
+        r->deadline_ms = NO_WAKE; /* it waits for no worker */
     must(sim->n_pulls < SIM_PULLS);
     sim->pulls[sim->n_pulls++] = r;
 }
@@ -85,7 +89,7 @@ static bool gradient_is_right(struct sim *sim, struct request *r, const struct g
                  r->id, node, g->contributions, g->weight, sum->contributions, sum->weight);
         return false;
     }
-    if (!sum->in_range)
+    if (!sum->in_range && !r->job->spec.rules.holds_weights)
         return false;
     if (g->data == NULL ? sum->contributions > 0 : memcmp(g->data, sum->bytes, bytes) != 0) {
         sim_fail(sim, "pull %" PRIu64 ": the sum of node %" PRIu64 " (%s, %s) is wrong", r->id,
@@ -125,7 +129,8 @@ static bool some_out_of_range(const struct request *r, struct model_round *round
 
 static bool is_mean_of_nothing(const struct request *r, struct model_round *round)
 {
-    if (r->job->spec.rules.reduction != REDUCTION_MEAN || round->state != MODEL_CLOSED)
+    if (r->job->spec.rules.reduction != REDUCTION_MEAN || round->state != MODEL_CLOSED ||
+        r->job->spec.rules.holds_weights)
         return false;
     for (size_t node = 0; node < r->job->spec.n_nodes; node++)
         if (model_sum(r->admitted, round, node)->contributions > 0)
@@ -156,7 +161,8 @@ bool expect_pulled(struct sim *sim, struct request *r, const struct reply *reply
                reply->pull->number == r->round &&
                r->state == (closed ? ROUND_CLOSED : ROUND_OPEN) && expect_sums(sim, r, reply->pull);
     case CODE_OUT_OF_RANGE:
-        return ready && (some_out_of_range(r, round) || is_mean_of_nothing(r, round));
+        return ready && !r->job->spec.rules.holds_weights &&
+               (some_out_of_range(r, round) || is_mean_of_nothing(r, round));
     case CODE_DEADLINE_EXCEEDED:
         return !closed && sim->now_ms >= r->deadline_ms && !all_complete(r, round, true);
     case CODE_NOT_FOUND:

@@ -192,6 +192,22 @@ struct message *message_final(const struct plan_job *job, uint64_t round, uint32
     return m;
 }
 
+struct message *message_initial(const struct plan_job *job, uint64_t seed)
+{
+    struct message *m = new_message(job, 0, 0, 0, true);
+    m->offer.is_initial = true;
+    for (size_t n = 0; n < job->spec.n_nodes - seed % 2; n++) { /* the last may begin at zero */
+        add_tensor(m, n, (enum dtype)job->nodes[n].dtype);
+        m->contributions[n].ndim = 1;
+        m->shapes[n][0] = job->elements[n];
+    }
+    finish(m, 0, seed);
+    if (m->non_finite)
+        memset(m->body, 0, m->offer.body_bytes);
+    m->non_finite = m->offer.has_checksum = false;
+    return m;
+}
+
 static enum dtype narrower(enum dtype node)
 {
     return node == DTYPE_I32 || node == DTYPE_F32 ? DTYPE_F64 : DTYPE_I32;

@@ -58,6 +58,9 @@ struct message *message_planned(const struct plan_job *job, uint64_t round, uint
 struct message *message_final(const struct plan_job *job, uint64_t round, uint32_t worker,
                               uint64_t sequence);
 
+/* The initial weights of a job, in one final push. They differ for each seed. */
+struct message *message_initial(const struct plan_job *job, uint64_t seed);
+
 /* A push outside the plan, made from the planned push `like`. Has the flaw if the job allows it. */
 struct message *message_flawed(const struct message *like, enum flaw flaw, uint64_t sequence);
 

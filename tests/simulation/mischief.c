@@ -94,13 +94,14 @@ static void close_a_round(struct sim *sim)
 static void pull_something(struct sim *sim)
 {
     struct request *r = request_new(sim, NULL, EVENT_PULL, any_job(sim));
-    r->ask = (struct pull_offer){.job = r->job->name,
-                                 .has_round = sim_below(sim, 4) > 0,
-                                 .round = sim_below(sim, r->job->rounds + 1U),
-                                 .nodes = r->nodes,
-                                 .n_nodes = sim_below(sim, REQUEST_NODES),
-                                 .wait_ms = sim_below(sim, 2) * sim_below(sim, 800),
-                                 .view = sim_percent(sim, sim->plan.views)};
+    r->ask =
+        (struct pull_offer){.job = r->job->name,
+                            .has_round = sim_below(sim, 4) > 0 || r->job->spec.rules.holds_weights,
+                            .round = sim_below(sim, r->job->rounds + 1U),
+                            .nodes = r->nodes,
+                            .n_nodes = sim_below(sim, REQUEST_NODES),
+                            .wait_ms = sim_below(sim, 2) * sim_below(sim, 800),
+                            .view = sim_percent(sim, sim->plan.views)};
     for (size_t i = 0; i < r->ask.n_nodes; i++)
         r->nodes[i] = sim_below(sim, r->job->spec.n_nodes + (sim_below(sim, 20) == 0));
     send(sim, r);
@@ -115,7 +116,9 @@ static void delete_a_job(struct sim *sim)
 static void look_around(struct sim *sim)
 {
     static const enum event_kind kinds[] = {EVENT_CREATE_JOB, EVENT_DESCRIBE_JOB, EVENT_LIST_JOBS};
-    send(sim, request_new(sim, NULL, kinds[sim_below(sim, 3)], any_job(sim)));
+    const struct plan_job *job = any_job(sim);
+    const unsigned first = job->spec.rules.holds_weights; /* a creator would have to load them */
+    send(sim, request_new(sim, NULL, kinds[first + sim_below(sim, 3 - first)], job));
 }
 
 void mischief(struct sim *sim)

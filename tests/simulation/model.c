@@ -61,6 +61,11 @@ void model_start_closing(struct model_job *job, struct model_round *round)
     open_round(job);
 }
 
+bool model_is_loading(const struct model_job *job)
+{
+    return job->plan->spec.rules.holds_weights && job->rounds[0].state != MODEL_CLOSED;
+}
+
 void model_advance(struct model *model, uint64_t now_ms)
 {
     for (struct model_job *job = model->jobs; job != NULL; job = job->next)
@@ -179,10 +184,26 @@ static enum code check_contributions(const struct plan_job *job, const struct mo
     return bytes == m->offer.body_bytes ? CODE_OK : CODE_MALFORMED;
 }
 
+static enum code check_weights(struct model_job *job, uint64_t number)
+{
+    if (!job->plan->spec.rules.holds_weights)
+        return CODE_OK;
+    if (model_is_loading(job))
+        return CODE_UNAVAILABLE;
+    if (number == 0)
+        return CODE_INVALID_ARGUMENT;
+    for (size_t node = 0; node < job->plan->spec.n_nodes; node++)
+        if (!model_sum(job, model_newest_closed(job), node)->in_range)
+            return CODE_OUT_OF_RANGE;
+    return CODE_OK;
+}
+
 struct verdict_model model_offer(struct model_job *job, const struct message *m, uint64_t number)
 {
     if (job == NULL || job->deleted)
         return says(CODE_NOT_FOUND);
+    if (m->offer.is_initial)
+        return says(CODE_OK);
     if (m->offer.worker >= job->plan->spec.rules.world_size || m->offer.weight == 0)
         return says(CODE_INVALID_ARGUMENT);
     if (m->offer.any_round && !m->offer.final)
@@ -193,6 +214,8 @@ struct verdict_model model_offer(struct model_job *job, const struct message *m,
         c = find_key(&job->rounds[number], m);
     if (c != NULL)
         return repeated(c, m);
+    if (check_weights(job, number) != CODE_OK)
+        return says(check_weights(job, number));
     if (number >= job->n_rounds)
         return says(CODE_FUTURE_ROUND);
     if (round == NULL || round->state != MODEL_OPEN)
@@ -245,7 +268,8 @@ const struct counted *model_count(struct model_job *job, const struct message *m
     const struct part_spec *spec = &job->plan->spec;
     if (round->n_final >= spec->rules.quorum && spec->rules.quorum < spec->rules.world_size)
         start_grace(job, round, now_ms);
-    if (round->n_final == spec->rules.world_size)
+    const bool closes_at_once = spec->rules.holds_weights && spec->rules.grace_ms == 0;
+    if (round->n_final == (closes_at_once ? spec->rules.quorum : spec->rules.world_size))
         model_start_closing(job, round);
     return c;
 }

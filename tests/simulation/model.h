@@ -45,10 +45,12 @@ struct model_job {
     struct model_job *next;
     const struct plan_job *plan;
     bool deleted;
-    bool just_deleted;    /* in this step */
-    bool was_gone;        /* no request came for --job-timeout, so the job may have lost its room */
-    uint64_t used_ms;     /* when a worker last asked for something */
-    uint64_t n_rounds;    /* that have begun */
+    bool just_deleted; /* in this step */
+    bool was_gone;     /* no request came for --job-timeout, so the job may have lost its room */
+    uint64_t used_ms;  /* when a worker last asked for something */
+    const struct peer *loader;     /* may send the initial weights; NULL: nobody */
+    const struct message *initial; /* the initial weights that count */
+    uint64_t n_rounds;             /* that have begun */
     uint64_t first_known; /* a restarted server has forgotten the rounds that were retired */
     struct model_round rounds[MODEL_ROUNDS];
 };
@@ -77,6 +79,9 @@ struct model_round *model_newest_closed(struct model_job *job);
 
 void model_start_closing(struct model_job *job, struct model_round *round);
 
+/* The job holds weights, and has not stored the initial ones yet. */
+bool model_is_loading(const struct model_job *job);
+
 /* Sets the time. Rounds whose grace is over start to close. */
 void model_advance(struct model *model, uint64_t now_ms);
 
@@ -97,7 +102,8 @@ const struct counted *model_count(struct model_job *job, const struct message *m
 /* The server was killed and started again. */
 void model_restart(struct model *model, uint64_t now_ms);
 
-/* The exact sum, of a closed round or of a node that has all expected contributions. */
+/* The exact sum, of a closed round or of a node that has all expected contributions. In a job
+ * that holds weights, the node's version after a closed round. */
 const struct model_sum *model_sum(struct model_job *job, struct model_round *round, size_t node);
 
 /* True if the node has all expected contributions. */

@@ -99,7 +99,7 @@ static void carry_on(enum dtype dtype, uint64_t elements, struct model_sum *sum,
 }
 
 static void add_up(const struct model_job *job, size_t node, struct model_sum *sum,
-                   const struct addend *addends, const float *before)
+                   const struct addend *addends, const float *before, const unsigned char *weights)
 {
     enum dtype dtype = sums_dtype((enum dtype)job->plan->nodes[node].dtype);
     if (sum->residuals != NULL)
@@ -111,6 +111,9 @@ static void add_up(const struct model_job *job, size_t node, struct model_sum *s
     for (uint64_t e = 0; e < elements; e++) {
         bool in_range;
         oracle_reset(&oracle);
+        oracle.weight = (uint32_t)divisor;
+        if (weights != NULL)
+            oracle_add_element(&oracle, dtype, weights, elements, e);
         for (uint32_t k = 0; k < sum->contributions; k++) {
             const struct message *m = addends[k].message;
             oracle.weight = m->offer.weight;
@@ -143,6 +146,32 @@ static bool is_finite(enum dtype dtype, const unsigned char *bytes, uint64_t ele
     return true;
 }
 
+/* Turns a sum whose contributions are counted into the next version. An overflow is never undone. */
+static void add_to_weights(struct model_job *job, struct model_round *round, size_t node,
+                           const struct addend *addends)
+{
+    struct model_sum *sum = &round->sums[node];
+    const enum dtype dtype = (enum dtype)job->plan->nodes[node].dtype;
+    const uint64_t bytes = plan_sum_bytes(job->plan, node);
+    const struct model_sum *old = round->number > 0 ? model_sum(job, round - 1, node) : NULL;
+    if (old == NULL && node < job->initial->offer.n_contributions)
+        memcpy(sum->bytes, job->initial->body + job->initial->offsets[node], bytes);
+    if (old != NULL && sum->contributions == 0)
+        memcpy(sum->bytes, old->bytes, bytes);
+    if (old != NULL && sum->contributions > 0)
+        add_up(job, node, sum, addends, NULL, old->bytes);
+    const uint64_t infinity = format_infinity(format_of(dtype));
+    for (uint64_t e = 0; e < job->plan->elements[node] && sum->contributions > 0; e++) {
+        const uint64_t bits = bits_load(dtype, sum->bytes, e);
+        if ((bits & infinity) == infinity) {
+            bits_store(dtype, sum->bytes, e, bits - 1); /* the largest finite number */
+            sum->in_range = false;
+        }
+    }
+    sum->in_range &= old == NULL || old->in_range;
+    sum->weight = sum->contributions = 1;
+}
+
 const struct model_sum *model_sum(struct model_job *job, struct model_round *round, size_t node)
 {
     struct addend addends[PLAN_WORKERS * 64];
@@ -158,6 +187,10 @@ const struct model_sum *model_sum(struct model_job *job, struct model_round *rou
                                                           sizeof addends / sizeof *addends);
     for (uint32_t k = 0; k < sum->contributions; k++)
         sum->weight += addends[k].message->offer.weight;
+    if (job->plan->spec.rules.holds_weights) {
+        add_to_weights(job, round, node, addends);
+        return sum;
+    }
     const float *before = NULL;
     if (plan_has_residuals(job->plan, node)) {
         sum->residuals = calloc(job->plan->elements[node] + 1, sizeof *sum->residuals);
@@ -166,7 +199,7 @@ const struct model_sum *model_sum(struct model_job *job, struct model_round *rou
             before = model_sum(job, &job->rounds[round->number - 1], node)->residuals;
     }
     if (sum->contributions > 0)
-        add_up(job, node, sum, addends, before);
+        add_up(job, node, sum, addends, before, NULL);
     else if (before != NULL)
         memcpy(sum->residuals, before, job->plan->elements[node] * sizeof *before);
     if (job->plan->spec.rules.non_finite == NON_FINITE_REJECT)

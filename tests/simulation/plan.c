@@ -93,6 +93,24 @@ static void make_quorum_fold_early(struct plan_job *job, struct random *r)
     job->weighted = false;
 }
 
+/* Round 0 loads the initial weights. */
+static void make_weights(struct plan_job *job, struct random *r)
+{
+    struct part_rules *rules = &job->spec.rules;
+    rules->holds_weights = true;
+    rules->accumulation = ACCUMULATION_EXACT;
+    rules->non_finite = NON_FINITE_REJECT;
+    rules->error_feedback = false;
+    rules->grace_ms *= random_below(r, 2);
+    job->values = job->values == VALUES_SPECIAL ? VALUES_SAME_SCALE : job->values;
+    job->rounds += 2;
+    for (size_t i = 0; i < job->spec.n_nodes; i++) {
+        job->nodes[i].dtype = random_one_in(r, 3) ? DTYPE_F64 : DTYPE_F32;
+        job->nodes[i].requires_grad = true;
+        job->nodes[i].expected = 0;
+    }
+}
+
 static void make_job(struct plan_job *job, unsigned number, struct random *r)
 {
     *job = (struct plan_job){.pushes = 1 + (unsigned)random_below(r, PLAN_PUSHES),
@@ -129,9 +147,11 @@ static void make_job(struct plan_job *job, unsigned number, struct random *r)
     job->weighted = !job->small_integers && random_one_in(r, 3);
     for (size_t i = 0; i < job->spec.n_nodes; i++)
         make_node(job, i, r);
+    if (random_one_in(r, 4))
+        make_weights(job, r);
     make_promise(job, r);
-    const bool can_fold_early =
-        world == PLAN_WORKERS && job->spec.rules.quorum < world && job->spec.n_nodes > 1;
+    const bool can_fold_early = !job->spec.rules.holds_weights && world == PLAN_WORKERS &&
+                                job->spec.rules.quorum < world && job->spec.n_nodes > 1;
     if (can_fold_early && !random_one_in(r, 3))
         make_quorum_fold_early(job, r);
     job->is_greedy = number > 0 && random_one_in(r, 2);
@@ -202,5 +222,6 @@ void plan_make(struct plan *plan, struct random *r)
     plan->stops = random_one_in(r, 12);
     plan->deletes = random_one_in(r, 2);
     plan->config.continue_bytes_min = random_one_in(r, 2); /* 0: no push is so large */
-    plan->config.backlog_bytes_min = random_one_in(r, 2);  /* 0: hardly a round is so large */
+    plan->config.logged_bytes_min = 1 + random_below(r, 2) * random_below(r, 2 << 20);
+    plan->config.backlog_bytes_min = random_one_in(r, 2); /* 0: hardly a round is so large */
 }

@@ -67,6 +67,8 @@ static void add(struct series *s, const struct sim *sim)
     s->shared += sim->shared;
     s->folds_in_place += sim->folds_in_place;
     s->in_place += sim->in_place;
+    s->versions += sim->versions;
+    s->logged_versions += sim->logged_versions;
     s->views += sim->views;
     s->views_lost += sim->views_lost;
 }
@@ -124,4 +126,6 @@ void series_print(const struct series *s)
     printf("result: %" PRIu64 " pushes from shared memory, %" PRIu64 " in-place folds, %" PRIu64
            " rounds folded in place, %" PRIu64 " views, %" PRIu64 " of them lost\n",
            s->shared, s->folds_in_place, s->in_place, s->views, s->views_lost);
+    printf("result: %" PRIu64 " versions of held weights, %" PRIu64 " of them without a snapshot\n",
+           s->versions, s->logged_versions);
 }

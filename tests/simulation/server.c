@@ -63,6 +63,8 @@ static void note_closed(struct sim *sim, const struct round *round)
     else
         m->state = MODEL_CLOSED;
     sim->rounds++;
+    sim->versions += round->part->rules.holds_weights;
+    sim->logged_versions += round->part->rules.holds_weights && !round->sums.sums.replace_pushes;
     sim->replaced += round->sums.sums.replace_pushes && !round->sums.sums.needed;
     sim_say(sim, "server: round %lu of %s is closed", (unsigned long)round->number,
             round->part->job->name);

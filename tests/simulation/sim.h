@@ -8,7 +8,7 @@
  *
  * All random decisions come from one generator. So a seed always gives the same history.
  *
- * 1. plan.c draws the jobs: workers, quorum, nodes, dtypes, rules and memory.
+ * 1. plan.c draws the jobs: workers, quorum, nodes, dtypes, rules, held weights and memory.
  * 2. Workers push and pull as the client library does, with and without shared memory. They die,
  *    return without memory, and repeat what has no answer, often with other gradients.
  * 3. Connections delay, cut and repeat requests. mischief.c sends invalid requests, closes rounds,
@@ -60,6 +60,7 @@ struct request {
     /* -- The answer -- */
     enum code code;
     enum verdict verdict;
+    bool has_created;
     uint64_t received; /* without a verdict */
     uint64_t reply_round;
     enum round_state state;
@@ -173,6 +174,7 @@ struct sim {
     uint64_t accepted, duplicates, refused, rounds, pulls_answered, cuts, deaths, repeats, crashes;
     uint64_t early_folds, early_pulls, discarded, continued;
     uint64_t piles, replaced;
+    uint64_t versions, logged_versions; /* of held weights; and those without a snapshot */
     uint64_t tight, recalls, jobs_refused;
     uint64_t shared, folds_in_place, in_place, views, views_lost;
 };
@@ -219,6 +221,8 @@ struct request *request_new(struct sim *sim, struct sim_worker *worker, enum eve
 void expect_before(struct sim *sim, struct request *request, const struct event *event);
 void expect_reply(struct sim *sim, struct request *request, const struct reply *reply);
 void expect_after(struct sim *sim);
+/* Jobs are deleted whose initial weights this peer has not sent. NULL: the server has restarted. */
+void expect_loader_lost(struct sim *sim, const struct peer *peer);
 /* The requests of the wire need no answer any more. */
 void expect_wire_lost(struct sim *sim, const struct wire *wire);
 /* Compares the sums with the model. Reports the first difference. */

@@ -31,6 +31,7 @@ static void every_history_keeps_the_promises(void **state)
                 series.continued > 0 && series.rounds > series.seeds);
     assert_true(series.tight > 0 && series.early_folds > 0 && series.jobs_refused > 0);
     assert_true(series.piles > 0 && series.replaced > 0);
+    assert_true(series.logged_versions > 0 && series.versions > series.logged_versions);
 }
 
 static void a_seed_replays(void **state)

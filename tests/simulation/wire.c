@@ -60,7 +60,7 @@ void wire_send(struct sim *sim, struct wire *w, struct request *r)
     sim_say(sim, "%s: sends %s %lu on wire %u", r->worker != NULL ? "worker" : "mischief",
             request_name(r->kind), (unsigned long)r->id, w->number);
     add_segment(sim, w, r, 0);
-    if (r->message != NULL && sim_percent(sim, sim->plan.shares))
+    if (r->message != NULL && !r->message->offer.is_initial && sim_percent(sim, sim->plan.shares))
         shared_make(sim, r);
     uint64_t left = 0;
     if (r->message != NULL && r->sharing == NULL) {

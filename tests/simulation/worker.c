@@ -276,6 +276,9 @@ static void push_refused(struct sim *sim, struct sim_worker *w, const struct req
             give_up(sim, w->job);
         try_again(sim, w);
         return;
+    case CODE_OUT_OF_RANGE: /* its weights have overflowed */
+        give_up(sim, w->job);
+        return;
     case CODE_STALE_ROUND:
         round_is_over(w);
         return;
@@ -299,6 +302,8 @@ static void heard_push(struct sim *sim, struct sim_worker *w, const struct reque
     m->counted |= counts;
     if (r->code == CODE_OK)
         m->skip = r->received;
+    if (m->offer.is_initial && r->code == CODE_RESOURCE_EXHAUSTED)
+        give_up(sim, w->job);
     if (w->phase != WORKER_PUSHES || m->offer.round != w->round || w->dead)
         return;
     if (r->code != CODE_OK) {
@@ -345,9 +350,16 @@ static void heard_join(struct sim *sim, struct sim_worker *w, const struct reque
         give_up(sim, w->job);
     if (w->phase != WORKER_JOINS || r->code != CODE_OK)
         return;
-    if (r->kind == EVENT_CREATE_JOB) {
+    const bool holds_weights = w->job->spec.rules.holds_weights;
+    if (holds_weights && r->has_created) {
+        struct request *load = ask(sim, w, EVENT_PUSH);
+        load->message = keep(sim, message_initial(w->job, sim->seed + load->id));
+        wire_send(sim, w->wire, load);
+    } else if (r->kind == EVENT_CREATE_JOB) {
         w->again = false;
         wire_send(sim, w->wire, ask(sim, w, EVENT_DESCRIBE_JOB));
+    } else if (holds_weights && r->reply_round == 0) { /* another worker sends the weights */
+        turn_within(sim, w, 100);
     } else {
         begin_round(sim, w, r->reply_round);
     }

@@ -202,12 +202,12 @@ static void forget_training(struct record_store *store, const struct record *new
     }
 }
 
-static void forget_bodies(struct record_store *store, const struct record *sums)
+static void forget_bodies(struct record_store *store, const struct record *sums, bool is_snapshot)
 {
     list_each (link, &store->kept) {
         struct kept_record *k = list_entry(link, struct kept_record, link);
         if (k->record.kind == RECORD_PUSH && k->record.part == sums->part &&
-            k->record.round == sums->round)
+            (k->record.round == sums->round || (is_snapshot && k->record.round < sums->round)))
             forget_contents(k);
     }
 }
@@ -224,9 +224,11 @@ void record_store_write(struct record_store *store, const struct list *records)
             forget_reservation(store, record->part);
         if (record->kind == RECORD_ELASTIC_JOB)
             forget_training(store, record);
+        const bool has_weights =
+            record->kind == RECORD_SUMS && find_part(store, record->part)->spec.rules.holds_weights;
         if (record->kind == RECORD_SUMS && record->sums.replace_pushes)
-            forget_bodies(store, record);
-        if (record->kind == RECORD_SUMS)
+            forget_bodies(store, record, has_weights);
+        if (record->kind == RECORD_SUMS && (!has_weights || record->sums.replace_pushes))
             close_round(store, record->part, record->round);
         keep(store, record);
     }

@@ -206,9 +206,12 @@ static void take_sums(struct core *core, struct pull *pull, const struct round *
     heap_remove(&core->pull_deadlines, &pull->deadline);
     pull->round = NULL;
     key_tree_remove(&pull->awaited);
-    if (pull->copy != NULL) /* no fold runs, because the pull has waited for all closing rounds */
-        pulled_copy_fill(pull->copy, round->part);
-    else
+    /* No fold changes the weights now, because the pull has waited for all closing rounds. */
+    if (pull->copy != NULL && !pulled_copy_fill(core, round->part, pull->copy)) {
+        pulled_copy_free(core, round->part, pull->copy);
+        pull->copy = NULL;
+    }
+    if (pull->copy == NULL)
         pull->results = round->part->rules.holds_weights ? round->part->weights : round->results;
     results_ref(pull->results);
     if (pull->view)

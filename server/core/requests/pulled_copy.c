@@ -98,7 +98,8 @@ static bool take_memory(struct core *core, struct part *part, struct pulled_copy
 static void keep_ids(struct pulled_copy *copy, const struct pull_offer *ask)
 {
     unsigned char *ids = copy->data;
-    for (const struct row_ids *rows = ask->rows; rows < ask->rows + ask->n_rows; rows++) {
+    for (size_t k = 0; k < ask->n_rows; k++) {
+        const struct row_ids *rows = &ask->rows[k];
         copy->nodes[rows->index].ids = ids;
         if (rows->bytes > 0)
             memcpy(ids, rows->ids, rows->bytes);
@@ -128,18 +129,20 @@ enum code pulled_copy_new(struct core *core, struct part *part, const struct pul
     struct pulled_copy *made = list_nodes(part, ask);
     if (made == NULL)
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
-    if (take_memory(core, part, made)) {
-        keep_ids(made, ask);
-        *copy = made;
-        return CODE_OK;
+    if (ask->n_rows > 0 && !take_memory(core, part, made)) {
+        refuse_for_memory(core, part, made->bytes, error);
+        free(made);
+        return error->code;
     }
-    const uint64_t bytes = made->bytes;
-    free(made);
-    return ask->n_rows == 0 ? CODE_OK : refuse_for_memory(core, part, bytes, error);
+    keep_ids(made, ask);
+    *copy = made;
+    return CODE_OK;
 }
 
-void pulled_copy_fill(struct pulled_copy *copy, const struct part *part)
+bool pulled_copy_fill(struct core *core, struct part *part, struct pulled_copy *copy)
 {
+    if (copy->data == NULL && !take_memory(core, part, copy))
+        return false;
     for (const struct copied_node *to = copy->nodes; to < copy->nodes + copy->n_nodes; to++) {
         const struct node *from = &part->tape.nodes[to->id];
         if (to->ids != NULL) {
@@ -149,13 +152,14 @@ void pulled_copy_fill(struct pulled_copy *copy, const struct part *part)
             memcpy(copy->data + to->node.offset, part->weights->data + from->offset, from->bytes);
         }
     }
+    return true;
 }
 
 void pulled_copy_free(struct core *core, struct part *part, struct pulled_copy *copy)
 {
-    if (copy == NULL)
-        return;
-    pool_give(&core->memory.pool, copy->data, copy->bytes);
-    memory_end_use(&core->memory, part, USE_SUMS, copy->bytes);
+    if (copy != NULL && copy->data != NULL) {
+        pool_give(&core->memory.pool, copy->data, copy->bytes);
+        memory_end_use(&core->memory, part, USE_SUMS, copy->bytes);
+    }
     free(copy);
 }

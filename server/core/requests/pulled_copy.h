@@ -18,14 +18,16 @@ struct pulled_copy {
     struct copied_node nodes[]; /* followed by the shapes of the pulled rows */
 };
 
-/* Checks the rows of a pull with valid nodes, and takes the memory. Leaves *copy NULL if the pull
- * needs none. */
+/* Checks the rows of a pull with valid nodes, and takes the memory for them. Leaves *copy NULL
+ * if the pull needs none. */
 MUST_USE enum code pulled_copy_new(struct core *core, struct part *part,
                                    const struct pull_offer *ask, struct pulled_copy **copy,
                                    struct error *error);
 
-/* Copies the newest version. No fold may be changing it. */
-void pulled_copy_fill(struct pulled_copy *copy, const struct part *part);
+/* Copies the newest version. No fold may be changing it. A pull without rows takes its memory only
+ * now, because the fold that it waits for may need that. Returns false if there is none: then the
+ * pull can read the weights themselves. */
+MUST_USE bool pulled_copy_fill(struct core *core, struct part *part, struct pulled_copy *copy);
 
 /* NULL is allowed. */
 void pulled_copy_free(struct core *core, struct part *part, struct pulled_copy *copy);

@@ -118,10 +118,11 @@ static uint64_t logged_bytes_of(const struct round *round)
     return most(round->bytes, RECORD_FACTOR * records);
 }
 
-bool weights_want_snapshot(const struct round *round)
+bool weights_want_snapshot(const struct core *core, const struct round *round)
 {
     const struct part *part = round->part;
-    return part->logged_bytes + logged_bytes_of(round) > LOGGED_MODELS_MAX * part->grads_bytes;
+    return part->logged_bytes + logged_bytes_of(round) >
+           most(LOGGED_MODELS_MAX * part->grads_bytes, core->config.logged_bytes_min);
 }
 
 static void note_overflow(struct part *part, struct results *weights)

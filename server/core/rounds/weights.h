@@ -71,7 +71,7 @@ MUST_USE enum code tables_check_push(const struct round *round, const struct pus
 struct results *weights_next(struct core *core, struct part *part);
 
 /* True if a store should replace its pushes by a snapshot of this round's version. */
-bool weights_want_snapshot(const struct round *round);
+bool weights_want_snapshot(const struct core *core, const struct round *round);
 
 /* The round is closed. Its results, if it has any, become the weights. */
 void weights_advance(struct core *core, struct round *round, bool has_snapshot);

@@ -5,7 +5,8 @@
  *   1. Workers push their tensors in pieces, and pull the sums of each round. They pull those of
  *      the round before once more. A worker that was told ACCEPTED never pushes that tensor again.
  *      The final pushes of some jobs lie in shared memory, and are folded there. Some jobs
- *      push several micro-batches, so that sums replace their pushes on the disk.
+ *      push several micro-batches, so that sums replace their pushes on the disk. Some hold
+ *      weights with a table, so that each pull shows whether all earlier rounds have survived.
  *   2. All that threads do in gradfoldd happens here in random order: writing bodies and batches,
  *      folds, and steps of the core. Some of it happens in the middle of a sync.
  *   3. The disk loses power at a random operation, also while a new server reads it. Sometimes the
@@ -40,6 +41,8 @@ enum {
     MICRO_BATCHES = 4,
     PLENTY_BYTES = 1 << 20, /* of memory: no job lacks any */
     ELEMENTS_MAX = 1152,
+    TABLE_ROWS = 64, /* their ids fill a block of the disk */
+    INITIAL_SENDER = 99,
     CALM_STEPS_MAX = 200000
 };
 
@@ -50,8 +53,9 @@ struct lane {
     bool answered; /* the client hears of it when batch `needed` is safe */
     uint64_t needed;
     struct error error;
-    bool wrong;              /* the pulled sums */
-    uint64_t reserved_bytes; /* of the job, at the answer */
+    bool wrong;                    /* the pulled sums */
+    uint64_t reserved_bytes;       /* of the job, at the answer */
+    bool has_created, has_weights; /* of the answer */
     struct mapping mapping;
     float memory[ELEMENTS_MAX]; /* that the worker shares */
 };
@@ -80,7 +84,9 @@ struct power_job {
     unsigned n_workers;
     unsigned batches; /* pushes of a worker for each node and round */
     bool shares;
-    bool carries; /* so the store needs the sums of all rounds */
+    bool carries;       /* so the store needs the sums of all rounds */
+    bool holds_weights; /* node 0 is a table, and node 1 has initial weights */
+    bool must_load;
     enum plan plan;
     uint64_t reserved_bytes; /* the most of all answers that clients have heard */
     uint64_t elements[NODES];
@@ -103,6 +109,7 @@ static struct power {
     uint64_t piles;    /* early folds with plenty of memory */
     uint64_t replaced; /* rounds whose sums replaced larger pushes */
     uint64_t kept;     /* rounds that kept such pushes, because the disk was full */
+    uint64_t logged;   /* versions of weights without a snapshot */
     bool has_plenty;   /* the server has PLENTY_BYTES */
     const char *failure;
     char text[400];
@@ -139,20 +146,29 @@ static float pushed_value(const struct power_job *job, unsigned worker, unsigned
     return value_of(job, worker + WORKERS * w->told[node], w->round, node, element);
 }
 
+static float sum_of(const struct power_job *job, uint64_t round, unsigned node, uint64_t element)
+{
+    float sum = 0;
+    if (job->holds_weights && round == 0)
+        return node == 1 ? value_of(job, INITIAL_SENDER, 0, node, element) : 0;
+    for (unsigned w = 0; w < job->n_workers; w++)
+        for (unsigned batch = 0; batch < job->batches; batch++)
+            sum += value_of(job, w + WORKERS * batch, round, node, element);
+    return job->holds_weights ? sum_of(job, round - 1, node, element) + sum : sum;
+}
+
 static bool sums_are_right(const struct power_job *job, const struct pull *pull)
 {
     for (unsigned node = 0; node < NODES; node++) {
         struct gradient g;
         pull_gradient(pull, node, &g);
-        if (g.contributions != job->n_workers * job->batches || g.data == NULL)
+        if (g.contributions != (job->holds_weights ? 1 : job->n_workers * job->batches) ||
+            g.data == NULL)
             return false;
         for (uint64_t i = 0; i < job->elements[node]; i++) {
-            float is, sum = 0;
+            float is;
             memcpy(&is, g.data + i * sizeof is, sizeof is);
-            for (unsigned w = 0; w < job->n_workers; w++)
-                for (unsigned batch = 0; batch < job->batches; batch++)
-                    sum += value_of(job, w + WORKERS * batch, pull->number, node, i);
-            if (is != sum)
+            if (is != sum_of(job, pull->number, node, i))
                 return false;
         }
     }
@@ -180,6 +196,7 @@ static void take_reply(struct rig *rig, const struct action *action)
         const struct record *record = &action->round->sums;
         p.replaced += record->sums.replace_pushes && !record->sums.needed;
         p.kept += action->round->keeps_pushes;
+        p.logged += action->round->part->rules.holds_weights && !record->sums.replace_pushes;
     }
     if (action == NULL || action->kind != ACTION_REPLY)
         return;
@@ -189,6 +206,8 @@ static void take_reply(struct rig *rig, const struct action *action)
     lane->answered = true;
     lane->needed = p.rig.store->progress->needed;
     lane->error = reply->error;
+    lane->has_created = reply->created;
+    lane->has_weights = reply->part != NULL && reply->part->weights != NULL;
     lane->reserved_bytes = reserved_by(job_of(lane));
     memset(lane->memory, 0xff, sizeof lane->memory); /* nobody may read it any more */
     lane->wrong = reply->pull != NULL && reply->error.code == CODE_OK &&
@@ -207,7 +226,9 @@ static void ask(struct lane *lane, struct event event)
 
 static void create_job(struct power_job *job, struct lane *lane)
 {
-    const uint64_t bytes = (job->elements[0] + job->elements[1] + job->elements[2]) * sizeof(float);
+    const uint64_t bytes =
+        (job->elements[0] + job->elements[1] + job->elements[2]) * sizeof(float) +
+        (job->holds_weights ? TABLE_ROWS * sizeof(int64_t) : 0);
     const uint64_t round_bytes[PLANS] = {
         [PLAN_TOO_SMALL] = 1, [PLAN_LARGE] = WORKERS * MICRO_BATCHES * bytes};
     struct node_spec nodes[NODES];
@@ -218,6 +239,12 @@ static void create_job(struct power_job *job, struct lane *lane)
                                       .ndim = 1,
                                       .requires_grad = true,
                                       .expected = job->carries ? job->n_workers * job->batches : 0};
+    const uint64_t table_shape[] = {TABLE_ROWS, job->elements[0] / TABLE_ROWS};
+    if (job->holds_weights) {
+        nodes[0].shape = table_shape;
+        nodes[0].ndim = 2;
+        nodes[0].rows = TABLE_ROWS;
+    }
     const struct part_spec spec = {.job = job->name,
                                    .name = "",
                                    .nodes = nodes,
@@ -225,8 +252,10 @@ static void create_job(struct power_job *job, struct lane *lane)
                                    .round_bytes = round_bytes[job->plan],
                                    .rules.world_size = job->n_workers,
                                    .rules.reduction = 1,
-                                   .rules.accumulation = job->carries ? ACCUMULATION_EXACT
-                                                                      : 1 + (int)(job->rounds % 2),
+                                   .rules.holds_weights = job->holds_weights,
+                                   .rules.accumulation = job->carries || job->holds_weights
+                                                             ? ACCUMULATION_EXACT
+                                                             : 1 + (int)(job->rounds % 2),
                                    .rules.error_feedback = job->carries,
                                    .rules.non_finite = NON_FINITE_REJECT,
                                    .rules.retain_rounds = job->retain_rounds,
@@ -245,19 +274,54 @@ static void push_node(struct power_job *job, unsigned worker, unsigned node)
         lane->memory[i] = pushed_value(job, worker, node, i);
     const struct contribution contribution = {
         .node = node, .dtype = DTYPE_F32, .shape = &job->elements[node], .ndim = 1};
-    const struct push_offer offer = {.job = job->name,
-                                     .has_round = true,
-                                     .round = w->round,
-                                     .worker = worker,
-                                     .sequence = node + NODES * w->told[node],
-                                     .weight = 1,
-                                     .final = final,
-                                     .contributions = &contribution,
-                                     .n_contributions = 1,
-                                     .sources = shares ? &source : NULL,
-                                     .body_bytes =
-                                         shares ? 0 : job->elements[node] * sizeof(float)};
+    const uint64_t table_shape[] = {TABLE_ROWS, job->elements[0] / TABLE_ROWS};
+    const struct contribution rows[] = {{0, DTYPE_I64, table_shape, 1},
+                                        {0, DTYPE_F32, table_shape, 2}};
+    struct push_offer offer = {.job = job->name,
+                               .has_round = true,
+                               .round = w->round,
+                               .worker = worker,
+                               .sequence = node + NODES * w->told[node],
+                               .weight = 1,
+                               .final = final,
+                               .contributions = &contribution,
+                               .n_contributions = 1,
+                               .sources = shares ? &source : NULL,
+                               .body_bytes = shares ? 0 : job->elements[node] * sizeof(float)};
+    if (job->holds_weights && node == 0) {
+        offer.contributions = rows;
+        offer.n_contributions = 2;
+        offer.body_bytes += TABLE_ROWS * sizeof(int64_t);
+    }
     ask(lane, (struct event){.kind = EVENT_PUSH, .offer = &offer});
+}
+
+static void load_weights(struct power_job *job, struct lane *lane)
+{
+    const struct contribution vector = {1, DTYPE_F32, &job->elements[1], 1};
+    const struct push_offer offer = {.job = job->name,
+                                     .is_initial = true,
+                                     .weight = 1,
+                                     .final = true,
+                                     .contributions = &vector,
+                                     .n_contributions = 1,
+                                     .body_bytes = job->elements[1] * sizeof(float)};
+    ask(lane, (struct event){.kind = EVENT_PUSH, .offer = &offer});
+}
+
+/* Writes word i of a body. That of a table begins with its ids, which ascend. */
+static void write_word(const struct power_job *job, unsigned worker, unsigned node, uint64_t i,
+                       unsigned char *to)
+{
+    const uint64_t id_words = job->holds_weights && node == 0 ? 2 * TABLE_ROWS : 0;
+    const uint32_t half_id = i % 2 == 0 ? (uint32_t)i / 2 : 0;
+    if (i < id_words) {
+        memcpy(to, &half_id, sizeof half_id);
+        return;
+    }
+    const float value =
+        node == PULL ? sum_of(job, 0, 1, i) : pushed_value(job, worker, node, i - id_words);
+    memcpy(to, &value, sizeof value);
 }
 
 static void pull_round(const struct power_job *job, struct lane *lane, uint64_t round)
@@ -285,10 +349,8 @@ static void send_body(const struct power_job *job, unsigned worker, unsigned nod
     }
     uint64_t n = below(3) == 0 ? room : 4 * (1 + below(room / 4));
     uint64_t first = intake->check.received / 4;
-    for (uint64_t i = 0; i < n / 4; i++) {
-        float value = pushed_value(job, worker, node, first + i);
-        memcpy(to + 4 * i, &value, sizeof value);
-    }
+    for (uint64_t i = 0; i < n / 4; i++)
+        write_word(job, worker, node, first + i, to + 4 * i);
     body_received(intake, n);
     if (below(2) == 0)
         disk_store_keep_body(p.rig.store, &lane->peer, false);
@@ -320,7 +382,9 @@ static void begin_request(struct power_job *job, unsigned worker, unsigned l)
 {
     struct power_worker *w = &job->workers[worker];
     struct lane *lane = &w->lanes[l];
-    if (l == PULL && worker == 0 && !job->created)
+    if (l == PULL && worker == 0 && job->must_load)
+        load_weights(job, lane);
+    else if (l == PULL && worker == 0 && !job->created)
         create_job(job, lane);
     else if (l == PULL && worker == 0 && all_home(job) && !p.calm)
         ask(lane, (struct event){.kind = EVENT_DELETE_JOB, .job = job->name});
@@ -341,17 +405,20 @@ static void begin_job(struct power_job *job)
     job->rounds = 1 + below(6);
     job->retain_rounds = 1 + (uint32_t)below(3);
     job->n_workers = 1 + (unsigned)below(WORKERS);
+    job->holds_weights = below(3) == 0;
+    job->rounds += job->holds_weights;
     job->shares = below(2) == 0;
-    job->carries = below(3) == 0;
+    job->carries = !job->holds_weights && below(3) == 0;
     job->plan = (enum plan)below(PLANS);
     job->batches = job->plan != PLAN_NONE && below(2) == 0 ? MICRO_BATCHES : 1;
-    const bool stores_sums = job->shares || job->carries || job->batches > 1;
-    const bool is_tiny = job->batches > 1 && below(4) == 0; /* the sums lie in the log */
+    const bool stores_sums = job->shares || job->carries || job->batches > 1 || job->holds_weights;
+    const bool is_tiny =
+        !job->holds_weights && job->batches > 1 && below(4) == 0; /* the sums lie in the log */
     job->reserved_bytes = 0;
     for (unsigned n = 0; n < NODES; n++) /* sums on the disk end with a block */
         job->elements[n] = lengths[is_tiny ? below(2) : stores_sums ? 3 + below(3) : below(6)];
     for (unsigned w = 0; w < WORKERS; w++) {
-        job->workers[w].round = 0;
+        job->workers[w].round = job->holds_weights;
         job->workers[w].pulled_before = false;
         memset(job->workers[w].told, 0, sizeof job->workers[w].told);
     }
@@ -383,7 +450,11 @@ static void hear(struct power_job *job, struct power_worker *w, unsigned l)
     if (code == CODE_RESOURCE_EXHAUSTED && job->created && job->plan != PLAN_TOO_SMALL)
         fail("a job that was admitted lacks memory", &lane->error);
     if (code == CODE_UNAVAILABLE || code == CODE_RESOURCE_EXHAUSTED)
-        return; /* try again */
+        return;           /* try again */
+    if (job->must_load) { /* the next CreateJob tells whether the weights have counted */
+        job->must_load = false;
+        return;
+    }
     bool deletes = l == PULL && job->created && w == job->workers && all_home(job);
     if (lane->wrong)
         fail("a pulled sum is wrong", NULL);
@@ -394,6 +465,8 @@ static void hear(struct power_job *job, struct power_worker *w, unsigned l)
         fail("a request was refused", &lane->error);
     else if (l < PULL)
         w->told[l]++;
+    else if (!job->created && job->holds_weights && !lane->has_weights)
+        job->must_load = lane->has_created;
     else if (!job->created)
         job->created = true;
     else
@@ -516,6 +589,7 @@ static bool start_server(void)
     struct core_config config = rig_config_of(p.has_plenty ? PLENTY_BYTES : 20000 + below(150000));
     config.backlog_bytes_min = 1;
     config.share_bytes_min = 1;
+    config.logged_bytes_min = 1 + below(2 << 20);
     config.uses_segments = below(4) == 0;
     rig_init_stored(&p.rig, config, disk_store_new(&p.sizes));
     p.rig.now_ms = time_ms;
@@ -651,6 +725,8 @@ int main(int argc, char **argv)
     if (p.losses >= 10000 && (p.piles == 0 || p.replaced == 0 || p.kept == 0))
         fail("the test has missed piles, sums that replace pushes, or a disk too full for them",
              NULL);
+    if (p.losses >= 1000 && p.logged == 0)
+        fail("the test has missed weights that a restart must fold again", NULL);
     double seconds = (double)(now_ms() - start + 1) / 1000;
     if (p.failure != NULL)
         printf("seed %lu: %s\nreplay: test_power --seed %lu --losses 1\n", (unsigned long)p.seed,
