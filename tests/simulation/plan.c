@@ -108,6 +108,8 @@ static void make_weights(struct plan_job *job, struct random *r)
         job->nodes[i].dtype = random_one_in(r, 3) ? DTYPE_F64 : DTYPE_F32;
         job->nodes[i].requires_grad = true;
         job->nodes[i].expected = 0;
+        if (job->elements[i] >= FOLD_BLOCK) /* as in make_quorum_fold_early() */
+            job->values = VALUES_SPREAD_24;
     }
 }
 
