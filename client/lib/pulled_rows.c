@@ -46,7 +46,7 @@ gf_code pulled_rows_copy(const gf_pull_args *args, Gradfold__V1__RowIds ***rows,
     if (code != GF_OK)
         return code;
     const size_t entry_bytes = sizeof(Gradfold__V1__RowIds *) + sizeof(Gradfold__V1__RowIds);
-    void *block = malloc(n * entry_bytes + n_ids * sizeof(int64_t));
+    void *block = malloc(n * entry_bytes + (n_ids + 1) * sizeof(int64_t));
     if (block == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu ids", n_ids);
     Gradfold__V1__RowIds **list = (Gradfold__V1__RowIds **)block;

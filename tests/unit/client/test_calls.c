@@ -259,6 +259,27 @@ static void a_buffer_of_another_size_or_dtype_is_left_alone(void **state)
     assert_int_equal(fake_counters(f->server).connections, 1);
 }
 
+/* The fake server greets like one from before held weights. */
+static void an_older_server_gets_no_request_about_weights(void **state)
+{
+    struct fixture *f = *state;
+    const gf_node node = {.dtype = GF_F32};
+    const gf_job_args job = {.size = sizeof job,
+                             .name = "job",
+                             .nodes = &node,
+                             .n_nodes = 1,
+                             .world_size = 1,
+                             .holds_weights = true};
+    assert_int_equal(gf_job_create(f->client, &job, NULL, &f->error), GF_INVALID_ARGUMENT);
+    assert_non_null(strstr(f->error.message, "too old to hold weights"));
+    const gf_rows rows = {.gradient = 0};
+    gf_pull_args pull = pull_of(f, 0);
+    pull.rows = &rows;
+    pull.n_rows = 1;
+    assert_int_equal(gf_pull(f->client, &pull, NULL, &f->error), GF_INVALID_ARGUMENT);
+    assert_non_null(strstr(f->error.message, "too old to hold weights"));
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -275,6 +296,7 @@ int main(void)
         TEST(an_older_program_lacks_the_last_fields_which_are_zero),
         TEST(a_newer_program_may_not_use_fields_that_the_library_lacks),
         TEST(a_push_beyond_the_servers_limit_is_not_sent),
+        TEST(an_older_server_gets_no_request_about_weights),
         TEST(a_buffer_of_another_size_or_dtype_is_left_alone),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
