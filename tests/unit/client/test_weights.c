@@ -1,4 +1,4 @@
-/* Tests lib/initial_weights.c and lib/pulled_rows.c with the real server of `gradfoldd --run`. */
+/* Tests lib/loading.c and lib/pulled_rows.c with the real server of `gradfoldd --run`. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>

@@ -1,4 +1,4 @@
-#include "lib/initial_weights.h"
+#include "lib/loading.h"
 
 #include <stdlib.h>
 #include <sys/param.h>
