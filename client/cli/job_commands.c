@@ -7,6 +7,7 @@
 #include "command.h"
 #include "ended_jobs.h"
 #include "interrupt.h"
+#include "job_settings.h"
 #include "storage/checkpoint_folder.h"
 
 /* -- Connections. All functions print their errors. -- */
@@ -155,48 +156,6 @@ const struct command_option describe_options[] = {
     OPTION_HELP,
 };
 
-static const char *const reductions[] = {"sum", "mean", NULL};
-static const char *const accumulations[] = {"exact", "in_order", NULL};
-static const char *const non_finites[] = {"reject", "propagate", NULL};
-static const char *const durabilities[] = {"server", "memory", NULL};
-
-static json_t *node_json(const gf_node *node)
-{
-    json_t *shape = json_array();
-    for (size_t i = 0; i < node->ndim; i++)
-        json_array_append_new(shape, json_integer((json_int_t)node->shape[i]));
-    /* The * leaves out a member that is NULL. */
-    return json_pack("{s:s*, s:s, s:o, s:o*, s:o*, s:o*}", "name",
-                     node->name[0] != '\0' ? node->name : NULL, "dtype", gf_dtype_name(node->dtype),
-                     "shape", shape, "requires_grad", node->frozen ? json_false() : NULL,
-                     "auxiliary", node->auxiliary ? json_true() : NULL, "expected",
-                     node->expected > 0 ? json_integer(node->expected) : NULL);
-}
-
-/* A newer server may have values that have no name in this version. */
-static const char *word_of(const char *const words[], int value)
-{
-    for (int i = 0; words[i] != NULL; i++)
-        if (i == value - 1)
-            return words[i];
-    return "unknown";
-}
-
-static json_t *spec_json(const gf_job *job)
-{
-    json_t *nodes = json_array();
-    for (uint64_t id = 0; id < job->n_nodes; id++)
-        json_array_append_new(nodes, node_json(&job->nodes[id]));
-    return json_pack(
-        "{s:s, s:I, s:I, s:I, s:s, s:s, s:s, s:I, s:s, s:b, s:I, s:o}", "name", job->name,
-        "world_size", (json_int_t)job->world_size, "quorum", (json_int_t)job->quorum, "grace_ms",
-        (json_int_t)job->grace_ms, "reduction", word_of(reductions, (int)job->reduction),
-        "accumulation", word_of(accumulations, (int)job->accumulation), "non_finite",
-        word_of(non_finites, (int)job->non_finite), "retain_rounds", (json_int_t)job->retain_rounds,
-        "durability", word_of(durabilities, (int)job->durability), "error_feedback",
-        (int)job->error_feedback, "round_bytes", (json_int_t)job->round_bytes, "nodes", nodes);
-}
-
 static json_t *rounds_json(const gf_job *job)
 {
     json_t *rounds = json_array();
@@ -223,15 +182,23 @@ static void print_elastic_rules(const gf_job *job)
     printf("`gradfoldctl status %s` shows the progress and the workers\n", job->name);
 }
 
+static struct short_text kept_text(const gf_job *job)
+{
+    if (job->is_loading)
+        return text_printf("waits for its initial weights");
+    if (job->holds_weights)
+        return text_printf("holds version %" PRIu64 " of its weights", job->version);
+    return text_printf("keeps %" PRIu32 " closed round%s", job->retain_rounds,
+                       text_plural(job->retain_rounds));
+}
+
 static void print_rules(const gf_job *job)
 {
-    printf("job %s: %" PRIu32 " worker%s, %s, %s, %s NaN and infinity, keeps %" PRIu32
-           " closed round%s\n",
-           job->name, job->world_size, text_plural(job->world_size),
+    printf("job %s: %" PRIu32 " worker%s, %s, %s, %s NaN and infinity, %s\n", job->name,
+           job->world_size, text_plural(job->world_size),
            job->reduction == GF_MEAN ? "mean" : "sum",
            job->accumulation == GF_IN_ORDER ? "in order of arrival" : "exact",
-           job->non_finite == GF_PROPAGATE ? "accepts" : "refuses", job->retain_rounds,
-           text_plural(job->retain_rounds));
+           job->non_finite == GF_PROPAGATE ? "accepts" : "refuses", kept_text(job).text);
     if (job->durability == GF_IN_MEMORY)
         printf("the job ends with the server\n");
     if (job->quorum < job->world_size)
@@ -267,6 +234,8 @@ static void print_nodes(const gf_job *job)
         struct short_text ready = text_printf("at the end of a round");
         if (node->frozen)
             ready = text_printf("never (frozen)");
+        else if (node->rows > 0)
+            ready = text_printf("a table, rows=%" PRIu64, node->rows);
         else if (node->expected > 0)
             ready = text_printf("after %" PRIu32 " contribution%s", node->expected,
                                 text_plural(node->expected));
@@ -357,7 +326,7 @@ static void print_job_without_means(const gf_job *job)
 }
 
 /* The protocol gives each elastic job a part of this name: see docs/reference/protocol.md. */
-static bool has_checkpoint_part(gf_client *client, const gf_job *job)
+bool has_checkpoint_part(gf_client *client, const gf_job *job)
 {
     const gf_part part = {.name = "checkpoint"};
     gf_job *described = NULL;
@@ -376,9 +345,9 @@ enum exit_status describe_command(const struct command_line *line)
     if (status == STATUS_DONE)
         status = fetch_job(client, line->operands[0], &job);
     if (status == STATUS_DONE && command_line_on(line, "json")) {
-        status =
-            print_json(json_pack("{s:o, s:o}", "spec", spec_json(job), "rounds", rounds_json(job)),
-                       JSON_COMPACT);
+        status = print_json(
+            json_pack("{s:o, s:o}", "spec", job_settings_json(job), "rounds", rounds_json(job)),
+            JSON_COMPACT);
     } else if (status == STATUS_DONE) {
         const bool is_elastic = has_checkpoint_part(client, job);
         if (is_elastic && job->n_nodes == 0)
@@ -411,6 +380,8 @@ const struct command_option close_options[] = {
 static enum exit_status check_has_pushes(const gf_job *job, uint64_t number)
 {
     const bool has_quorum = job->quorum < job->world_size;
+    if (job->holds_weights) /* an empty round leaves them as they are */
+        return STATUS_DONE;
     for (const gf_round *round = job->rounds; round < job->rounds + job->n_rounds; round++) {
         const bool is_empty = round->pushes == 0 || (has_quorum && round->n_final_workers == 0);
         if (round->round == number && round->state == GF_ROUND_OPEN && is_empty)

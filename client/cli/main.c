@@ -30,26 +30,28 @@ static const struct command commands[] = {
      "Closes a round with the pushes that have arrived so far, without waiting for the\n"
      "missing workers, and opens the next round. Closing a round that is already\n"
      "closed has no effect. A round without pushes is refused, because its empty sums\n"
-     "would replace a retained round.",
+     "would replace a retained round, unless the job holds weights.",
      RUN(close)},
     {"delete", "delete jobs", "JOB...", "JOB", INT_MAX,
-     "Deletes jobs and their sums. Workers that are waiting for a deleted job get the\n"
-     "error NOT_FOUND. If one job cannot be deleted, the command still deletes the\n"
+     "Deletes jobs with their sums and weights. Workers that wait for a deleted job\n"
+     "get NOT_FOUND. If one job cannot be deleted, the command still deletes the\n"
      "others. For a job of `gradfold worker`, it also removes the job's secret from\n"
      "this machine, and lists the other members, which may still store copies.",
      RUN(delete)},
-    {"export", "write the checkpoint of an elastic job to a file", "JOB FILE", "JOB", 2,
-     "Writes the newest checkpoint of an elastic job to a safetensors file, and\n"
-     "records its step in the metadata. FILE may be a URL, such as\n"
+    {"export", "write the weights, checkpoint or sums of a job to a file", "JOB FILE", "JOB", 2,
+     "Writes a job to a safetensors file: the newest checkpoint of an elastic job, and\n"
+     "the held weights or else the newest sums of any other job. The metadata has the\n"
+     "step, the version or the round. FILE may be a URL, such as\n"
      "s3://bucket/model.safetensors. With --subtree KEY, the tensor names in the file\n"
      "omit the prefix KEY, which is the form that load_state_dict() expects.\n"
      "`gradfoldctl import` needs a file that was written without --subtree.",
      RUN(export), .path_operand = "FILE"},
-    {"import", "create an elastic job from an exported checkpoint", "JOB FILE", "JOB", 2,
-     "Creates a new elastic job from a checkpoint that `gradfoldctl export` has\n"
-     "written. FILE may be a URL, and JOB must be a name that is not in use. Workers\n"
-     "resume at the step of the checkpoint. The first worker determines the number of\n"
-     "micro-batches and the other settings.",
+    {"import", "create a job from exported weights or a checkpoint", "JOB FILE", "JOB", 2,
+     "Creates a new job from a file that `gradfoldctl export` has written. FILE may be\n"
+     "a URL, and JOB must be a name that is not in use. Held weights keep their\n"
+     "version and the settings of their job. Elastic workers resume at the step of the\n"
+     "checkpoint, and the first one determines the number of micro-batches and the\n"
+     "other settings. An export of sums cannot be imported.",
      RUN(import), .path_operand = "FILE"},
     {"jobs", "list the jobs", "", NULL, 0, "Lists the names of all jobs, one per line.", RUN(jobs)},
     {"ping", "test the connection to the server", "", NULL, 0,
@@ -58,8 +60,8 @@ static const struct command commands[] = {
      RUN(ping)},
     {"status", "show the state of servers and jobs", "[JOB]", NULL, 1,
      "Shows the step, the loss, the live workers and any problems of each elastic job.\n"
-     "For push-and-pull jobs, it shows which workers have not pushed yet. If you name\n"
-     "a JOB, it also lists the job's rounds.",
+     "For push-and-pull jobs, it shows which workers have not pushed yet, and the\n"
+     "version and size of held weights. If you name a JOB, it also lists its rounds.",
      RUN(status)},
     {"top", "show the state continuously, with rates", "", NULL, 0,
      "Continuously shows the state of the server and its jobs, with GB/s and rounds\n"

@@ -113,6 +113,22 @@ static const char *job_label(const struct snapshot *snapshot, const json_t *job,
     return out;
 }
 
+static void print_held_weights(FILE *out, const json_t *job, const char *label)
+{
+    const struct short_text size = text_bytes((uint64_t)member_integer(job, "weights_bytes"));
+    if (json_object_get(job, "version") == NULL) {
+        fprintf(out, "%s: is loading %s of weights\n", label, size.text);
+        return;
+    }
+    fprintf(out, "%s: holds version %lld of its weights, %s\n", label,
+            member_integer(job, "version"), size.text);
+    if (json_object_get(job, "overflowed_node") != NULL)
+        fprintf(out,
+                "%s: the weights of node %lld have OVERFLOWED, so pushes are refused. Pulls and "
+                "exports still work\n",
+                label, member_integer(job, "overflowed_node"));
+}
+
 /* One line for each job or part that is not elastic, about its open round. */
 static void print_plain_jobs(FILE *out, const struct snapshot *snapshot, const json_t *rates)
 {
@@ -158,6 +174,11 @@ static void print_plain_jobs(FILE *out, const struct snapshot *snapshot, const j
             fputs("waits for workers to join\n", out);
         else
             print_state(out, job, open);
+    }
+    json_array_foreach(snapshot->jobs, i, job)
+    {
+        if (json_object_get(job, "weights_bytes") != NULL)
+            print_held_weights(out, job, job_label(snapshot, job, label));
     }
 }
 

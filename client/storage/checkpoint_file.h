@@ -1,4 +1,4 @@
-/* The checkpoint of an elastic job as a safetensors file: the length of the header in 8 bytes, the
+/* A checkpoint, held weights or sums as a safetensors file: the length of the header in 8 bytes, the
  * header in JSON, and the tensors without gaps. docs/reference/commands.md lists the metadata.
  *
  * A function that returns false has set the reason in `error`, without the file's name. */
@@ -9,7 +9,19 @@
 
 #define CHECKSUM_TENSOR "gradfold.checksum" /* the last tensor: XXH3 of all bytes before it */
 
+/* What a file contains. gf_checkpoint.step is the step, the version or the round. */
+enum file_content {
+    CONTENT_CHECKPOINT, /* the state of an elastic job */
+    CONTENT_WEIGHTS,    /* held weights */
+    CONTENT_SUMS,       /* the sums of one round */
+    CONTENT_COUNT
+};
+
+/* "step", "version" or "round": the key of that number in the metadata, which tells the content. */
+const char *file_content_counter(enum file_content content);
+
 struct checkpoint_file_options {
+    enum file_content content;
     /* Writes only the arrays below this path, such as "model", and removes the path from their
      * names. Such a file is for other programs, and cannot be read here. NULL: the whole state. */
     const char *subtree;
@@ -37,6 +49,7 @@ struct checkpoint_file {
     /* Its tree_definition is NULL if the file has none. If a different program has written the
      * file, the data of the arrays may be unaligned. */
     gf_checkpoint checkpoint;
+    enum file_content kind;
     bool has_checksum; /* false for an edited file. A wrong checksum is an error */
     bool is_later;     /* after a failure: a later release has written the file */
     int read_errno; /* after a failure: why the file could not be read; 0: its content is wrong */
@@ -59,7 +72,7 @@ bool checkpoint_file_parse(struct checkpoint_file *file, uint8_t *content, uint6
 /* Reads only the header, also of a file with a subtree. *step is 0 if the file does not exist, or is
  * no checkpoint. Returns false if the file cannot be read, or has a later format. */
 bool checkpoint_file_read_step(struct storage *storage, const char *path, uint64_t *step,
-                               struct error *error);
+                               enum file_content *content, struct error *error);
 
 /* NULL: the metadata lacks this key. */
 const char *checkpoint_file_metadata(const struct checkpoint_file *file, const char *key);

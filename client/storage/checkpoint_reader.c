@@ -11,10 +11,6 @@
 #include "base/stored_format.h"
 #include "storage/stored_array.h"
 
-enum {
-    FILE_FORMAT = 1 /* also that of a file without the metadata "gradfold_format" */
-};
-
 struct tensor_range {
     uint64_t begin, end;
 };
@@ -96,6 +92,10 @@ static bool check_file_format(struct checkpoint_file *file, struct error *error)
     const char *text = checkpoint_file_metadata(file, "gradfold_format");
     const unsigned long format = text != NULL ? strtoul(text, NULL, 10) : 1;
     file->is_later = stored_format_check(format, FILE_FORMAT, error) != CODE_OK;
+    /* In a file of format 1, "version" and "round" can be the metadata of another program. */
+    for (enum file_content kind = CONTENT_WEIGHTS; format > 1 && kind < CONTENT_COUNT; kind++)
+        if (checkpoint_file_metadata(file, file_content_counter(kind)) != NULL)
+            file->kind = kind;
     return !file->is_later;
 }
 
@@ -137,7 +137,8 @@ static bool check_file_checksum(struct file_reader *reader, uint64_t bytes)
 static bool parse_metadata(struct file_reader *reader)
 {
     struct checkpoint_file *file = reader->file;
-    const char *step = checkpoint_file_metadata(file, "step");
+    const char *counter = file_content_counter(file->kind);
+    const char *step = checkpoint_file_metadata(file, counter);
     const char *arrays = checkpoint_file_metadata(file, "arrays");
     if (checkpoint_file_metadata(file, "subtree") != NULL)
         return file_fail(reader->error,
@@ -148,7 +149,8 @@ static bool parse_metadata(struct file_reader *reader)
             "the metadata 'step' is missing. If you edit an exported file, keep all its metadata");
     file->checkpoint.step = step_of_text(step);
     if (file->checkpoint.step == UINT64_MAX)
-        return file_fail(reader->error, "the metadata 'step' must be an integer of at least 0");
+        return file_fail(reader->error, "the metadata '%s' must be an integer of at least 0",
+                         counter);
     file->checkpoint.state.tree_definition = checkpoint_file_metadata(file, "tree");
     if (arrays == NULL && file->checkpoint.state.tree_definition != NULL)
         return file_fail(reader->error, "the metadata 'arrays' is missing. If you edit an exported "
@@ -287,13 +289,15 @@ static int read_file_header(struct storage *storage, const char *path, json_t **
 }
 
 bool checkpoint_file_read_step(struct storage *storage, const char *path, uint64_t *step,
-                               struct error *error)
+                               enum file_content *content, struct error *error)
 {
     struct checkpoint_file file = {.header = NULL};
     const int failure = read_file_header(storage, path, &file.header, error);
-    const uint64_t stored = step_of_text(checkpoint_file_metadata(&file, "step"));
-    *step = stored != UINT64_MAX ? stored : 0;
     const bool has_known_format = check_file_format(&file, error);
+    const uint64_t stored =
+        step_of_text(checkpoint_file_metadata(&file, file_content_counter(file.kind)));
+    *step = stored != UINT64_MAX ? stored : 0;
+    *content = file.kind;
     json_decref(file.header);
     return has_known_format && (failure == 0 || failure == ENOENT);
 }

@@ -82,7 +82,12 @@ static bool put_metadata(json_t *metadata, const struct file_plan *plan,
          pair += 2)
         if (!header_put(metadata, pair[0], json_string(pair[1]), error))
             return false;
-    if (!header_put(metadata, "step", json_sprintf("%" PRIu64, checkpoint->step), error))
+    const enum file_content content = plan->options->content;
+    if (content != CONTENT_CHECKPOINT &&
+        !header_put(metadata, "gradfold_format", json_sprintf("%d", FILE_FORMAT), error))
+        return false;
+    if (!header_put(metadata, file_content_counter(content),
+                    json_sprintf("%" PRIu64, checkpoint->step), error))
         return false;
     if (subtree != NULL)
         return header_put(metadata, "subtree", json_string(subtree), error);

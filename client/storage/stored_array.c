@@ -26,6 +26,13 @@ static const struct tensor_type tensor_types[] = {
     {NULL, 0, 0, NULL, NULL},
 };
 
+const char *file_content_counter(enum file_content content)
+{
+    static const char *const keys[CONTENT_COUNT] = {
+        [CONTENT_CHECKPOINT] = "step", [CONTENT_WEIGHTS] = "version", [CONTENT_SUMS] = "round"};
+    return keys[content];
+}
+
 static bool texts_match(const char *a, const char *b)
 {
     return a != NULL && b != NULL && strcmp(a, b) == 0;

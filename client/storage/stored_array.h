@@ -10,6 +10,8 @@
 #define file_fail(error, ...) (error_set(error, CODE_INVALID_ARGUMENT, __VA_ARGS__), false)
 
 enum {
+    /* Of weights and sums. A checkpoint has format 1, and lacks the metadata "gradfold_format". */
+    FILE_FORMAT = 2,
     FILE_HEADER_BYTES_MAX = 100 * 1000 * 1000, /* the limit of the safetensors package */
     FILE_DIMENSIONS_MAX = 64
 };

@@ -177,7 +177,7 @@ class ElasticJobs(Case):
             "begins with 'w.'",
             self.error("export", "--subtree=w", self.job, "a.safetensors", status=FILE),
         )
-        self.assertIn("with a checkpoint", self.error("export", plain, "a.safetensors"))
+        self.assertIn("no sums yet", self.error("export", plain, "a.safetensors"))
         self.assertIn("NOT_FOUND", self.error("export", "nowhere", "a.safetensors"))
         self.assertIn("FILE is missing", self.error("export", self.job, status=USAGE))
         self.assertEqual(os.listdir(self.folder), [])

@@ -1,0 +1,111 @@
+#include "job_settings.h"
+
+#include <stdio.h>
+#include <string.h>
+
+static const char *const reductions[] = {"sum", "mean", NULL};
+static const char *const accumulations[] = {"exact", "in_order", NULL};
+static const char *const non_finites[] = {"reject", "propagate", NULL};
+static const char *const durabilities[] = {"server", "memory", NULL};
+
+static json_t *node_json(const gf_node *node)
+{
+    json_t *shape = json_array();
+    for (size_t i = 0; i < node->ndim; i++)
+        json_array_append_new(shape, json_integer((json_int_t)node->shape[i]));
+    /* The * leaves out a member that is NULL. */
+    return json_pack("{s:s*, s:s, s:o, s:o*, s:o*, s:o*, s:o*}", "name",
+                     node->name[0] != '\0' ? node->name : NULL, "dtype", gf_dtype_name(node->dtype),
+                     "shape", shape, "requires_grad", node->frozen ? json_false() : NULL,
+                     "auxiliary", node->auxiliary ? json_true() : NULL, "expected",
+                     node->expected > 0 ? json_integer(node->expected) : NULL, "rows",
+                     node->rows > 0 ? json_integer((json_int_t)node->rows) : NULL);
+}
+
+/* A newer server may have values that have no name in this version. */
+static const char *word_of(const char *const words[], int value)
+{
+    for (int i = 0; words[i] != NULL; i++)
+        if (i == value - 1)
+            return words[i];
+    return "unknown";
+}
+
+json_t *job_settings_json(const gf_job *job)
+{
+    json_t *nodes = json_array();
+    for (uint64_t id = 0; id < job->n_nodes; id++)
+        json_array_append_new(nodes, node_json(&job->nodes[id]));
+    return json_pack(
+        "{s:s, s:I, s:I, s:I, s:s, s:s, s:s, s:I, s:s, s:b, s:I, s:o*, s:o}", "name", job->name,
+        "world_size", (json_int_t)job->world_size, "quorum", (json_int_t)job->quorum, "grace_ms",
+        (json_int_t)job->grace_ms, "reduction", word_of(reductions, (int)job->reduction),
+        "accumulation", word_of(accumulations, (int)job->accumulation), "non_finite",
+        word_of(non_finites, (int)job->non_finite), "retain_rounds", (json_int_t)job->retain_rounds,
+        "durability", word_of(durabilities, (int)job->durability), "error_feedback",
+        (int)job->error_feedback, "round_bytes", (json_int_t)job->round_bytes, "holds_weights",
+        job->holds_weights ? json_true() : NULL, "nodes", nodes);
+}
+
+/* -- Reading -- */
+
+/* 0: the word is unknown. */
+static int value_of_word(const char *const words[], const char *word)
+{
+    for (int i = 0; words[i] != NULL; i++)
+        if (strcmp(words[i], word) == 0)
+            return i + 1;
+    return 0;
+}
+
+static bool is_uint32(json_int_t number)
+{
+    return number >= 0 && number <= UINT32_MAX;
+}
+
+bool job_settings_read_rules(json_t *settings, gf_job_args *args)
+{
+    json_int_t world_size, quorum, grace_ms, retain_rounds, round_bytes;
+    const char *reduction, *durability;
+    if (json_unpack(settings, "{s:I, s:I, s:I, s:I, s:I, s:s, s:s}", "world_size", &world_size,
+                    "quorum", &quorum, "grace_ms", &grace_ms, "retain_rounds", &retain_rounds,
+                    "round_bytes", &round_bytes, "reduction", &reduction, "durability",
+                    &durability) != 0)
+        return false;
+    args->world_size = (uint32_t)world_size;
+    args->quorum = (uint32_t)quorum;
+    args->grace_ms = (uint64_t)grace_ms;
+    args->retain_rounds = (uint32_t)retain_rounds;
+    args->round_bytes = (uint64_t)round_bytes;
+    args->reduction = (gf_reduction)value_of_word(reductions, reduction);
+    args->durability = (gf_durability)value_of_word(durabilities, durability);
+    const bool has_known_words = args->reduction != 0 && args->durability != 0;
+    return has_known_words && is_uint32(world_size) && is_uint32(quorum) &&
+           is_uint32(retain_rounds) && grace_ms >= 0 && round_bytes >= 0;
+}
+
+bool job_settings_read_node(json_t *settings, size_t id, gf_node *node)
+{
+    json_int_t rows = 0;
+    int is_auxiliary = 0;
+    if (json_unpack(json_array_get(json_object_get(settings, "nodes"), id), "{s?s, s?b, s?I}",
+                    "name", &node->name, "auxiliary", &is_auxiliary, "rows", &rows) != 0)
+        return false;
+    node->auxiliary = is_auxiliary != 0;
+    node->rows = (uint64_t)rows;
+    return rows >= 0;
+}
+
+bool named_part_read(struct named_part *named, const char *text)
+{
+    gf_part *part = &named->part;
+    char *number = named->text;
+    if (snprintf(named->text, sizeof named->text, "%s", text) >= (int)sizeof named->text)
+        return false;
+    *part = (gf_part){.name = strsep(&number, ":")};
+    if (number == NULL)
+        return true;
+    json_auto_t *value = json_loads(number, JSON_DECODE_ANY, NULL);
+    part->number = (uint32_t)json_integer_value(value);
+    return json_is_integer(value) && is_uint32(json_integer_value(value));
+}

@@ -1,0 +1,23 @@
+/* The settings of a job as JSON, which `describe --json` prints and an export of weights records.
+ * Exports of earlier releases contain these members, so their names and meanings must stay. */
+#pragma once
+
+#include <gradfold/gradfold.h>
+#include <jansson.h>
+
+/* NULL: there is no memory. */
+json_t *job_settings_json(const gf_job *job);
+
+/* Sets the rules that a job with held weights can choose. Returns false if one is missing or wrong. */
+bool job_settings_read_rules(json_t *settings, gf_job_args *args);
+
+/* Sets all but the dtype and the shape. The name is borrowed from `settings`. */
+bool job_settings_read_node(json_t *settings, size_t id, gf_node *node);
+
+struct named_part {
+    gf_part part;
+    char text[300]; /* the memory of the part's name */
+};
+
+/* Returns false unless the text is "NAME" or "NAME:NUMBER". */
+bool named_part_read(struct named_part *named, const char *text);

@@ -1,0 +1,179 @@
+#include "pulled_job.h"
+
+#include <inttypes.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "command.h"
+#include "job_settings.h"
+#include "storage/arrays.h"
+
+/* A file with only one of the parts would look like a backup of the whole job. */
+static enum exit_status check_has_no_parts(gf_client *client, const gf_job *job)
+{
+    gf_job_names *parts = NULL;
+    gf_error error;
+    if (has_checkpoint_part(client, job))
+        return print_failure(STATUS_FAILED,
+                             "cannot export job '%s': NOT_FOUND: it is elastic, and has no "
+                             "checkpoint yet",
+                             job->name);
+    const gf_code code =
+        gf_job_list_parts(client, job->name, NULL, GF_DEFAULT_TIMEOUT, &parts, &error);
+    enum exit_status status = print_call(code, &error, NULL, "export job", job->name);
+    if (status == STATUS_DONE && (parts->n_names > 1 || job->part[0] != '\0')) {
+        status = print_failure(STATUS_USAGE,
+                               "cannot export job '%s': it has parts. Export each with --part "
+                               "NAME:NUMBER",
+                               job->name);
+        print_hint("`gradfoldctl status --parts %s` lists them", job->name);
+    }
+    gf_job_names_free(parts);
+    return status;
+}
+
+static enum exit_status check_has_values(const gf_job *job)
+{
+    if (job->is_loading)
+        return print_failure(STATUS_FAILED,
+                             "cannot export job '%s': its initial weights are not complete yet",
+                             job->name);
+    if (!job->holds_weights && job->rounds[0].state == GF_ROUND_OPEN)
+        return print_failure(STATUS_FAILED,
+                             "cannot export job '%s': it has no sums yet, because no round has "
+                             "closed",
+                             job->name);
+    return STATUS_DONE;
+}
+
+static uint64_t elements_of_array(const gf_array *array)
+{
+    uint64_t elements = 1;
+    for (size_t i = 0; i < array->ndim; i++)
+        elements *= array->shape[i];
+    return elements;
+}
+
+/* Makes an array and a gradient for each node that the file will have. */
+static enum exit_status allocate_arrays(struct pulled_job *pulled, const char *subtree)
+{
+    const gf_job *job = pulled->job;
+    gf_state *state = &pulled->checkpoint.state;
+    state->arrays = pulled->arrays = calloc(job->n_nodes + 1, sizeof *pulled->arrays);
+    pulled->gradients = calloc(job->n_nodes + 1, sizeof *pulled->gradients);
+    pulled->id_names = calloc(job->n_nodes + 1, sizeof *pulled->id_names);
+    if (pulled->arrays == NULL || pulled->gradients == NULL || pulled->id_names == NULL)
+        return print_no_memory();
+    for (size_t id = 0; id < job->n_nodes; id++) {
+        const gf_node *node = &job->nodes[id];
+        pulled->id_names[id] = text_printf("#%zu", id);
+        gf_array array = {.name = node->name[0] != '\0' ? node->name : pulled->id_names[id].text,
+                          .dtype = node->dtype,
+                          .shape = node->shape,
+                          .ndim = node->ndim};
+        if (node->frozen || name_in_subtree(array.name, subtree) == NULL)
+            continue;
+        const uint64_t bytes = gf_dtype_bytes(node->dtype, elements_of_array(&array));
+        array.data = malloc(bytes + 1);
+        if (array.data == NULL)
+            return print_no_memory();
+        pulled->gradients[state->n_arrays] =
+            (gf_gradient){.node = id, .data = array.data, .bytes = bytes};
+        pulled->arrays[state->n_arrays++] = array;
+    }
+    if (state->n_arrays > 0)
+        return STATUS_DONE;
+    if (subtree != NULL)
+        return print_failure(STATUS_FAILED,
+                             "cannot export job '%s': no node has a name that begins with '%s.'",
+                             job->name, subtree);
+    return print_failure(STATUS_FAILED, "cannot export job '%s': it has no tensors", job->name);
+}
+
+/* safetensors has no type for blocks with a scale. */
+static enum exit_status dequantize_blocks(gf_array *array)
+{
+    if (array->dtype != GF_I8_BLOCK && array->dtype != GF_I4_BLOCK)
+        return STATUS_DONE;
+    const uint64_t elements = elements_of_array(array);
+    float *values = calloc(elements + 1, sizeof *values);
+    if (values == NULL)
+        return print_no_memory();
+    gf_dequantize(array->dtype, array->data, elements, values);
+    free(array->data);
+    array->data = values;
+    array->dtype = GF_F32;
+    return STATUS_DONE;
+}
+
+/* One pull reads all arrays, so that they are of one version or round. */
+static enum exit_status pull_arrays(struct pulled_job *pulled, gf_client *client,
+                                    const gf_part *part)
+{
+    const gf_job *job = pulled->job;
+    const gf_pull_args args = {.size = sizeof args,
+                               .job = job->name,
+                               .part = part,
+                               .job_id = job->id,
+                               .round = GF_NEWEST_ROUND,
+                               .gradients = pulled->gradients,
+                               .n_gradients = pulled->checkpoint.state.n_arrays};
+    gf_pull_result result = {.round = 0};
+    gf_error error;
+    const gf_code code = gf_pull(client, &args, &result, &error);
+    enum exit_status status = print_call(code, &error, NULL, "export job", job->name);
+    pulled->checkpoint.step = result.round;
+    for (size_t i = 0; i < args.n_gradients && status == STATUS_DONE; i++)
+        status = dequantize_blocks(&pulled->arrays[i]);
+    return status;
+}
+
+static enum exit_status record_settings(struct pulled_job *pulled, const char *part)
+{
+    json_auto_t *settings = job_settings_json(pulled->job);
+    pulled->content = pulled->job->holds_weights ? CONTENT_WEIGHTS : CONTENT_SUMS;
+    pulled->settings = json_dumps(settings, JSON_COMPACT);
+    const char *const metadata[] = {SETTINGS_KEY, pulled->settings, part != NULL ? PART_KEY : NULL,
+                                    part, NULL};
+    memcpy(pulled->metadata, metadata, sizeof metadata);
+    return pulled->settings != NULL ? STATUS_DONE : print_no_memory();
+}
+
+enum exit_status pulled_job_read(struct pulled_job *pulled, gf_client *client, const char *name,
+                                 const char *part_text, const char *subtree)
+{
+    struct named_part named;
+    gf_error error;
+    if (part_text != NULL && !named_part_read(&named, part_text))
+        return print_failure(STATUS_USAGE, "cannot use --part '%s': write NAME or NAME:NUMBER",
+                             part_text);
+    const gf_part *part = part_text != NULL ? &named.part : NULL;
+    const gf_code code =
+        gf_job_describe(client, name, part, GF_DEFAULT_TIMEOUT, &pulled->job, &error);
+    enum exit_status status = print_call(code, &error, NULL, "export job", name);
+    if (status == STATUS_DONE && part == NULL)
+        status = check_has_no_parts(client, pulled->job);
+    if (status == STATUS_DONE)
+        status = check_has_values(pulled->job);
+    if (status == STATUS_DONE)
+        status = allocate_arrays(pulled, subtree);
+    if (status == STATUS_DONE)
+        status = pull_arrays(pulled, client, part);
+    if (status == STATUS_DONE)
+        status = record_settings(pulled, part_text);
+    if (status == STATUS_DONE && pulled->job->has_overflowed)
+        print_failure(STATUS_DONE, "the weights of node %" PRIu32 " of job '%s' have overflowed",
+                      pulled->job->overflowed_node, name);
+    return status;
+}
+
+void pulled_job_free(struct pulled_job *pulled)
+{
+    for (size_t i = 0; i < pulled->checkpoint.state.n_arrays; i++)
+        free(pulled->arrays[i].data);
+    free(pulled->arrays);
+    free(pulled->gradients);
+    free(pulled->id_names);
+    free(pulled->settings);
+    gf_job_free(pulled->job);
+}
