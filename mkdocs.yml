@@ -46,6 +46,7 @@ nav:
       - concepts.md
   - Guides:
       - push-pull.md
+      - weights.md
       - elastic.md
       - pytorch.md
       - recipes.md

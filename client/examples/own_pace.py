@@ -12,7 +12,6 @@ later round. So workers may start late or die. All that finish have the same wei
 A late worker replays all rounds, so the server retains them. A large model needs checkpoints.
 """
 
-import secrets
 import time
 
 import digits
@@ -61,11 +60,8 @@ with gradfold.connect(options.server) as client:
         if round_number > newest_round:  # otherwise this worker must catch up first
             change, steps = train_alone(weights, total_steps)
             total_steps += steps
-            # The round None is whichever round is open. Such a push needs a unique sequence.
-            sequence = secrets.randbits(63)
-            push = client.push(
-                job, None, options.worker, sequence, change, final=True, weight=steps
-            )
+            # The round None is whichever round is open. The sequence None is a new number.
+            push = client.push(job, None, options.worker, None, change, final=True, weight=steps)
             newest_round = push.round
         mean = client.pull(job, round_number)
         for name in weights:
