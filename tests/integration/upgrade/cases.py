@@ -249,6 +249,46 @@ class KeysInMemory:
     after = before
 
 
+class HeldWeights:
+    """Weights and a table, which need format 11: a snapshot, later rounds, and an open round."""
+
+    initial = {"dense": ramp(SMALL, 1, "f8"), "table": ramp(100 * SMALL, 1).reshape(100, SMALL)}
+
+    def push(self, client, round, worker):
+        rows = gradfold.Rows([round, 99, round], np.full((3, SMALL), 4 * worker, np.float32))
+        tensors = {"dense": ramp(SMALL, 8 * worker, "f8"), "table": rows}
+        return client.push("held", round, worker, 7, tensors, final=True, weight=1 + 2 * worker)
+
+    def expect_version(self, client, version):
+        table = self.initial["table"].copy()
+        table[1 : version + 1] += 6
+        table[99] += 3 * version
+        weights = client.pull("held", version)
+        expect(weights.round, version)
+        expect(weights["dense"], ramp(SMALL, 1 + 6 * version))
+        expect(weights["table"], table)
+        expect(client.pull("held", version, rows={"table": [99, 1]})["table"], table[[99, 1]])
+
+    def create(self, client):
+        nodes = Node("dense", (SMALL,), "f64"), Node("table", (100, SMALL), rows=4)
+        return client.create_job("held", nodes, 2, reduction="mean", initial=self.initial)
+
+    def before(self, client):
+        assert self.create(client).created
+        for round in range(1, 4):
+            assert not any(self.push(client, round, worker).duplicate for worker in (0, 1))
+            self.expect_version(client, round)
+        self.push(client, 4, 1)
+
+    def after(self, client):
+        job = self.create(client)
+        expect((job.created, job.version), (False, 3))
+        self.expect_version(client, 3)
+        assert self.push(client, 4, 1).duplicate
+        assert not self.push(client, 4, 0).duplicate
+        self.expect_version(client, 4)
+
+
 CASES = {
     case.__name__: case
     for case in (
@@ -261,6 +301,7 @@ CASES = {
         Compact,
         Parts,
         KeysInMemory,
+        HeldWeights,
     )
 }
 

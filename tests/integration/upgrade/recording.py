@@ -3,6 +3,7 @@
   state/               the state directory of a server that was killed after the half "before"
   before, after        the frames of both halves of cases.py: a request, its reply, and so on
   fields.json          the numbers of the fields that the release had in each message
+  held.safetensors     after 0.18.0: the export of the case HeldWeights after the half "before"
 
 A hello with the name of a case begins each connection.
 """
@@ -24,6 +25,8 @@ sys.path.insert(0, os.path.join(TOP, "tests", "support"))
 import wire  # noqa: E402  (after the path is set)
 from protobuf import FIELDS, Message  # noqa: E402
 from server import Server  # noqa: E402
+
+EXPORT = "held.safetensors"
 
 # Fields that depend on the machine, the time or the options. Messages of errors may change, too.
 VARIABLE = {

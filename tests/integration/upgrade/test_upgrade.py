@@ -5,15 +5,21 @@ client are then mixed with ours. That includes shared memory, which recordings d
 
 import hashlib
 import os
+import runpy
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from cases import CASES, HeldWeights
 from harness import BUILD
-from recording import HERE, Build, Recording, connect, job_ids, listen, state_folder
+from recording import EXPORT, HERE, Build, Recording, connect, job_ids, listen, state_folder
 from stored_jobs import offered, weights_of
 
+import gradfold
+
 OTHER_TREE = os.environ.get("GRADFOLD_TEST_OTHER_TREE")
+RECORDINGS = sorted(Path(HERE, "recorded").glob("*.tar.gz"))
 FORMAT_AT = 8  # the byte of the file `log` at which the number of its format begins
 
 
@@ -22,9 +28,19 @@ def build():
     return Build(BUILD)
 
 
-@pytest.fixture(params=sorted(Path(HERE, "recorded").glob("*.tar.gz")), ids=lambda path: path.name)
+@pytest.fixture(scope="session")
+def own_recording(tmp_path_factory):
+    """What the next release will record of held weights, which no earlier release has."""
+    folder = tmp_path_factory.mktemp("recording")
+    runpy.run_path(f"{HERE}/record")["record_server"](Build(BUILD), folder, "HeldWeights")
+    path = folder / "own.tar.gz"
+    subprocess.run(["tar", "-czSf", path, *os.listdir(folder)], cwd=folder, check=True)
+    return path
+
+
+@pytest.fixture(params=[*RECORDINGS, None], ids=lambda path: path.name if path else "own")
 def old(request):
-    return Recording(request.param)
+    return Recording(request.param or request.getfixturevalue("own_recording"))
 
 
 def replay(old, half, server):
@@ -79,6 +95,20 @@ def test_the_client_works_with_an_old_server(build, old, half):
         build.run_cases(half, address, "--no-shared-memory", *old.halves[half])
 
 
+def test_each_export_of_weights_is_imported(build, own_recording, tmp_path):
+    for path in *RECORDINGS, own_recording:
+        if "HeldWeights" not in Recording(path).halves["before"]:
+            continue
+        subprocess.run(["tar", "-xzf", path, "-C", tmp_path, EXPORT], check=True)
+        with state_folder() as state, build.serve(state) as server:
+            address = "{}:{}".format(*server.address)
+            done = build.run(["gradfoldctl", "import", "-s", address, "held", EXPORT], tmp_path)
+            assert done.returncode == 0, done.stderr
+            with gradfold.connect(address) as client:
+                assert not HeldWeights().create(client).created
+                HeldWeights().expect_version(client, 3)
+
+
 def contents(folder):
     """Returns the size of each file, and its hash."""
     found = {}
@@ -115,13 +145,34 @@ def test_a_newer_state_is_refused_and_stays_as_it_is(build, old):
             replay(old, "after", server)
 
 
+def holds_weights(tree):
+    return "holds_weights" in Path(tree, "proto/gradfold.proto").read_text("utf-8")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.skipif(
+    not OTHER_TREE or holds_weights(OTHER_TREE),
+    reason="needs 0.18.0 or an earlier release as GRADFOLD_TEST_OTHER_TREE",
+)
+def test_a_release_without_held_weights_refuses_their_state_and_export(build, own_recording):
+    other, own = Build.of_tree(OTHER_TREE), Recording(own_recording)
+    with state_folder() as state:
+        own.unpack_state(state)
+        expect_refusal(other, state, "format")
+        with build.serve(state) as server:
+            replay(own, "after", server)
+    done = other.run(["gradfoldctl", "import", "held", EXPORT], own_recording.parent)
+    assert done.returncode == 3 and "cannot read" in done.stderr, done.stderr
+
+
 def two_builds_work_together(first, second):
     """The server changes from the first build to the second. Clients have the other build."""
+    cases = [name for name in CASES if name != "HeldWeights" or holds_weights(OTHER_TREE)]
     with state_folder() as state:
         with first.serve_until_killed(state) as server:
-            second.run_cases("before", server.address)
+            second.run_cases("before", server.address, *cases)
         with second.serve(state) as server:
-            first.run_cases("after", server.address)
+            first.run_cases("after", server.address, *cases)
 
 
 @pytest.mark.exhaustive
