@@ -12,6 +12,8 @@ from typing import Any
 Shape = tuple[int, ...]
 
 _EQUAL_TENSORS = re.compile(r"([1-9]\d*)x([1-9]\d*)([KM]?)")
+_HELD_WEIGHTS = re.compile(r"(all|[1-9]\d*)of([1-9]\d*)")
+_HELD_WIDTH = 32
 _UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20}
 _FLOAT_BYTES = 4
 
@@ -88,6 +90,8 @@ class Row:
         is_plain = (row.calls, row.dtype, row.reduction) == ("paired", "float32", "sum")
         if row.is_in_c and not (is_plain and len(set(shapes)) == 1):
             raise ValueError("workers in C make only paired sums of equal float32 tensors")
+        if row.holds_weights and not (is_plain and (row.client, row.pushes) == ("numpy", 1)):
+            raise ValueError("held weights have only the settings workers, path and durability")
         return row
 
     def __str__(self) -> str:
@@ -99,12 +103,24 @@ class Row:
     def is_in_c(self) -> bool:
         return self.client in ("c", "buffer")
 
+    @property
+    def holds_weights(self) -> bool:
+        return _HELD_WEIGHTS.fullmatch(self.model) is not None
+
+    @property
+    def step_rows(self) -> int:
+        """The number of rows of a table that a step uses. 0: the held weights are dense."""
+        rows = self.model.partition("of")[0]
+        return 0 if rows == "all" else int(rows)
+
     def shapes(self) -> list[Shape]:
+        if held := _HELD_WEIGHTS.fullmatch(self.model):
+            return [(int(held[2]), _HELD_WIDTH)]
         if self.model in _MODELS:
             return _MODELS[self.model]
         match = _EQUAL_TENSORS.fullmatch(self.model)
         if not match:
-            raise ValueError(f"the model must be {', '.join(_MODELS)}, or of the form 300x4K")
+            raise ValueError(f"the model must be {', '.join(_MODELS)}, or like 300x4K or 8of100")
         tensor_bytes = int(match[2]) * _UNITS[match[3]]
         return [(math.ceil(tensor_bytes / _FLOAT_BYTES),)] * int(match[1])
 

@@ -27,7 +27,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -117,26 +117,30 @@ class Run:
         # The barriers that each worker has reached, and then the last measured round
         np.zeros(row.workers + 1, np.int64).tofile(self._path)
 
+    @property
+    def _board(self) -> memoryview:
+        return np.memmap(self._path, np.int64).data
+
+    def barrier(self, worker: int) -> None:
+        reached = self._board[:-1]
+        reached[worker] += 1
+        while min(reached) < reached[worker]:
+            time.sleep(0.002)
+
+    def cpu_seconds_of_others(self, worker: int) -> float:
+        self.barrier(worker)
+        seconds = cpu_seconds_of_family(self._charged_processes) if worker == 0 else 0
+        self.barrier(worker)
+        return seconds
+
     def work(self, worker: int, exchange: Exchange, warm_up_rounds: int) -> Report | None:
         """Returns None except for worker 0."""
-        board = np.memmap(self._path, np.int64).data
-
-        def barrier() -> None:
-            board[worker] += 1
-            while min(board[:-1]) < board[worker]:
-                time.sleep(0.002)
-
-        def cpu_seconds_of_others() -> float:
-            barrier()
-            seconds = cpu_seconds_of_family(self._charged_processes) if worker == 0 else 0
-            barrier()
-            return seconds
-
+        board = self._board
         gradients = gradients_of(self.row, worker)
         gc.collect()  # the collection that the imports have made due would hit a random round
         for number in range(warm_up_rounds):
             sums = exchange(gradients, number)
-        cpu_seconds = -cpu_seconds_of_others() - time.process_time()
+        cpu_seconds = -self.cpu_seconds_of_others(worker) - time.process_time()
         times = [time.perf_counter()]
         while number != board[-1]:
             number += 1
@@ -144,13 +148,13 @@ class Run:
                 board[-1] = number
             sums = exchange(gradients, number)  # as in a training, the last sums live until now
             times.append(time.perf_counter())
-        cpu_seconds += time.process_time() + cpu_seconds_of_others()
+        cpu_seconds += time.process_time() + self.cpu_seconds_of_others(worker)
 
         seeds = range(self.row.workers, 2 * self.row.workers)
         sums = exchange(gradients_of(self.row, seeds[worker]), number + 1)
         if worker == 0:
             check_sums(self.row, sums, seeds)
-        barrier()
+        self.barrier(worker)
         # The workers take turns in waiting for each other, so single rounds alternate in length.
         pairs = [(later - earlier) / 2 for earlier, later in zip(times, times[2:])]
         cpu_us, round_us = 1e6 * cpu_seconds / (len(times) - 1), 1e6 * statistics.median(pairs)
@@ -249,12 +253,26 @@ def run_gloo(runs: list[Run]) -> None:
     run_processes(work, workers)
 
 
-def run_ray(runs: list[Run]) -> None:
+def start_ray(workers: int, largest_bytes: int) -> Any:
+    """Returns the module."""
     # Without this file, Ray asks the metadata services of clouds where it runs.
     Path("~/ray_bootstrap_config.yaml").expanduser().write_text("{}", "ascii")
     import ray
 
+    ray.init(
+        num_cpus=workers,
+        include_dashboard=False,
+        object_store_memory=max(200 << 20, (2 * workers + 5) * largest_bytes),
+        logging_level=logging.ERROR,
+        _node_ip_address="127.0.0.1",
+        _temp_dir=os.environ["HOME"],
+    )
+    return ray
+
+
+def run_ray(runs: list[Run]) -> None:
     workers = runs[0].row.workers
+    ray = start_ray(workers, max(run.row.model_bytes() for run in runs))
 
     @ray.remote(num_cpus=0)
     class Server:
@@ -283,15 +301,6 @@ def run_ray(runs: list[Run]) -> None:
         is_slow = len(run.row.shapes()) > 1000
         return run.work(worker, exchange, SLOW_WARM_UP_ROUNDS if is_slow else WARM_UP_ROUNDS)
 
-    largest_bytes = max(run.row.model_bytes() for run in runs)
-    ray.init(
-        num_cpus=workers,
-        include_dashboard=False,
-        object_store_memory=max(200 << 20, (2 * workers + 5) * largest_bytes),
-        logging_level=logging.ERROR,
-        _node_ip_address="127.0.0.1",
-        _temp_dir=os.environ["HOME"],
-    )
     server = Server.remote()
     for run in runs:
         print_report(ray.get([work.remote(server, run, worker) for worker in range(workers)])[0])
@@ -338,9 +347,9 @@ def run_rpc(runs: list[Run]) -> None:
 SYSTEMS = {"gradfold": run_gradfold, "gloo": run_gloo, "ray": run_ray, "rpc": run_rpc}
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("system", choices=SYSTEMS)
+def main(systems: Mapping[str, Callable[[list[Any]], None]], new_run: type[Run]) -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("system", choices=systems)
     parser.add_argument("seconds", type=float)
     parser.add_argument("rows", nargs="+", type=Row.parse)
     options = parser.parse_args()
@@ -351,8 +360,9 @@ def main() -> None:
         subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     else:
         parser.error("a rival needs namespaces of its own: start it with tests/benchmarks/rounds")
-    SYSTEMS[options.system]([Run(row, options.seconds, charged_processes) for row in options.rows])
+    runs = [new_run(row, options.seconds, charged_processes) for row in options.rows]
+    systems[options.system](runs)
 
 
 if __name__ == "__main__":
-    main()
+    main(SYSTEMS, Run)

@@ -20,7 +20,6 @@ from process import Failed, end_group, end_with_parent, reports_of
 from rounds_row import Row
 
 _START_SECONDS = 30
-_PYTHON_WORKERS = [sys.executable, str(Path(__file__).with_name("rounds_worker.py"))]
 
 
 class Cost(NamedTuple):
@@ -36,6 +35,11 @@ class Server(NamedTuple):
     address: str
     pid: int
     variables: dict[str, str]  # the environment for the server's clients
+
+
+def _python_workers(row: Row) -> list[str]:
+    script = "weights_worker.py" if row.holds_weights else "rounds_worker.py"
+    return [sys.executable, str(Path(__file__).with_name(script))]
 
 
 def _cost_of(command: list[str], variables: dict[str, str] | None = None) -> Cost:
@@ -126,7 +130,7 @@ class Gradfold(Variant):
 
     def workers_command(self, row: Row, seconds: float, server: Server) -> list[str]:
         if not row.is_in_c:
-            return [*_PYTHON_WORKERS, "gradfold", str(seconds), str(row)]
+            return [*_python_workers(row), "gradfold", str(seconds), str(row)]
         words = [f"address={server.address}", f"server-pid={server.pid}"]
         words += [f"in-memory={int(row.durability == 'memory')}", *_words_of(row, seconds)]
         return [str(self.programs / "gradfold_round"), *words]
@@ -146,8 +150,11 @@ class PythonRival(Variant):
     client: str  # the library whose arrays the system takes
 
     def task(self, row: Row) -> Row | None:
-        if row.is_in_c or row.pushes > 1:
+        if row.is_in_c or row.pushes > 1 or (row.holds_weights and self.system == "gloo"):
             return None
+        if row.holds_weights:
+            is_tcp = self.system == "rpc" and row.path != "local"
+            return Row(row.model, row.workers, path="tcp" if is_tcp else "local")
         return Row(row.model, row.workers, client=self.client, dtype=row.dtype)
 
     def measure(self, tasks: list[Row], seconds: float) -> Iterator[tuple[Row, Cost]]:
@@ -155,9 +162,10 @@ class PythonRival(Variant):
         command = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
         if os.geteuid() != 0:
             command.append("--map-root-user")
-        command += [*_PYTHON_WORKERS, self.system, str(seconds)]
-        for _, group in itertools.groupby(tasks, lambda row: row.workers):
+        groups = itertools.groupby(tasks, lambda row: (row.workers, row.holds_weights, row.path))
+        for _, group in groups:
             rows = list(group)
+            workers = [*_python_workers(rows[0]), self.system, str(seconds)]
             with tempfile.TemporaryDirectory(prefix="home-") as home:
                 variables = environment(BUILD, home) | {
                     "PYTHONPATH": os.pathsep.join(sys.path),  # also for the processes of Ray
@@ -168,7 +176,7 @@ class PythonRival(Variant):
                     "TP_SOCKET_IFNAME": "lo",
                     "no_proxy": "*",
                 }
-                reports = reports_of([*command, *map(str, rows)], variables)
+                reports = reports_of([*command, *workers, *map(str, rows)], variables)
             yield from zip(rows, [Cost(**report) for report in reports], strict=True)
 
 
@@ -177,7 +185,7 @@ class BareServer(Variant):
     programs: Path
 
     def task(self, row: Row) -> Row | None:
-        return _flat(row)
+        return None if row.holds_weights else _flat(row)
 
     def measure(self, tasks: list[Row], seconds: float) -> Iterator[tuple[Row, Cost]]:
         for row in tasks:
@@ -190,7 +198,7 @@ class Mpi(Variant):
 
     def task(self, row: Row) -> Row | None:
         """Returns None for several pushes, and if a rank would have no core: MPI spins."""
-        if row.pushes > 1 or row.workers > len(os.sched_getaffinity(0)):
+        if row.holds_weights or row.pushes > 1 or row.workers > len(os.sched_getaffinity(0)):
             return None
         return dataclasses.replace(_flat(row), client="c")
 
@@ -210,7 +218,11 @@ class WriteAndSync(Variant):
     WRITES_MIN = 3
 
     def task(self, row: Row) -> Row | None:
-        return Row(_flat(row).model) if row.durability == "server" else None
+        if row.durability != "server":
+            return None
+        if row.holds_weights and row.step_rows:
+            return Row(f"1x{row.model_bytes() // row.shapes()[0][0] * row.step_rows}")
+        return Row(_flat(row).model)
 
     def measure(self, tasks: list[Row], seconds: float) -> Iterator[tuple[Row, Cost]]:
         for row in tasks:

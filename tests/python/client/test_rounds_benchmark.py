@@ -15,6 +15,8 @@ def test_each_row_gets_a_cpu_time_and_a_wall_time():
         "3x4K,calls=separate",
         "2x256K,workers=3,pushes=2,durability=memory,calls=async,dtype=float16",
         "20x64,path=tls,durability=memory,calls=into,dtype=int32,reduction=mean",
+        "8of1000,path=tcp",
+        "allof100,durability=memory",
     ]
     command = [sys.executable, BENCHMARKS / "rounds", *rows, "--runs=1", "--seconds=0"]
     command += ["--no-build", f"--build={BUILD}", "--rivals", "disk"]
@@ -22,7 +24,7 @@ def test_each_row_gets_a_cpu_time_and_a_wall_time():
     cells = [line.strip("|").split("|") for line in lines if line.startswith("| `")]
     assert [name.strip(" `") for name, _, _ in cells] == 2 * rows
     assert all(float(gradfold.replace(",", "")) > 0 for _, gradfold, _ in cells)
-    assert [bool(floor.strip()) for _, _, floor in cells] == 2 * [True, False, False]
+    assert [bool(floor.strip()) for _, _, floor in cells] == 2 * [True, False, False, True, False]
 
 
 def test_one_wrong_element_is_noticed(monkeypatch):
@@ -36,3 +38,14 @@ def test_one_wrong_element_is_noticed(monkeypatch):
     sums["layer.2.weight"][-1] += 1e-4
     with pytest.raises(RuntimeError, match="is wrong"):
         check_sums(row, sums, range(2))
+
+
+@pytest.mark.parametrize("model", ["8of1000", "allof10"])
+def test_held_weights_that_lack_their_pushes_are_noticed(monkeypatch, model):
+    monkeypatch.syspath_prepend(BENCHMARKS)
+    from weights_worker import Row, check_weights, first_weights
+
+    row = Row.parse(model)
+    check_weights(row, lambda ids: first_weights(row)[ids], [0, 0])
+    with pytest.raises(RuntimeError, match="are wrong"):
+        check_weights(row, lambda ids: first_weights(row)[ids], [1, 0])
