@@ -356,6 +356,7 @@ static void client_close(gf_client *client, bool says_goodbye)
         return;
     background_stop(client);
     pthread_mutex_lock(&client->lock);
+    client->is_shut_down = true;
     link_each (link, client) /* the server never reuses the memory of a view that is not ended */
         if (link->segments.n_ends > 0)
             event_loop_nudge(client);

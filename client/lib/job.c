@@ -71,6 +71,21 @@ static gf_round job_read_round(const Gradfold__V1__RoundStatus *round)
                       .age_ms = round->age_ms};
 }
 
+/* The first nodes of a share describe the model: see lib/spread_layout.h. */
+static void job_show_model(struct job_snapshot *snapshot, const Gradfold__V1__Spread *spread)
+{
+    gf_job *job = &snapshot->job;
+    job->spread = true;
+    job->n_servers = spread->servers;
+    job->retain_rounds--;
+    if (spread->model_nodes < job->n_nodes)
+        job->n_nodes = spread->model_nodes;
+    for (gf_node *node = snapshot->nodes; node < snapshot->nodes + job->n_nodes; node++) {
+        node->frozen = node->expected == 0;
+        node->expected = 0;
+    }
+}
+
 static void job_snapshot_fill(struct job_snapshot *snapshot)
 {
     const Gradfold__V1__JobStatus *status = snapshot->status;
@@ -106,6 +121,8 @@ static void job_snapshot_fill(struct job_snapshot *snapshot)
         .overflowed_node = status->overflowed,
         .version = status->version,
     };
+    if (spec->spread != NULL)
+        job_show_model(snapshot, spec->spread);
 }
 
 gf_code job_take_status(Gradfold__V1__JobStatus **from, gf_job **job, gf_error *error)

@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "lib/client.h"
+#include "lib/spread_job.h"
 #include "link/clock.h"
 #include "link/report.h"
 #include "link/request_queue.h"
@@ -21,6 +22,7 @@ struct known_job {
     uint64_t id;                /* id of the part; 0: unknown */
     const struct link *also_on; /* another server that has the part; NULL: none was found */
     struct own_rounds own;
+    struct spread_job *spread; /* of the first share; NULL: the part is none */
 };
 
 static const char *part_name(struct job_address address)
@@ -49,6 +51,7 @@ static void known_job_free(struct known_jobs *jobs, struct known_job *known)
 {
     list_remove(&known->entry);
     jobs->n--;
+    spread_job_release(known->spread);
     free(known);
 }
 
@@ -108,9 +111,44 @@ void known_jobs_learn(gf_client *client, struct job_address address, uint64_t id
     struct known_job *known = known_job_need(&client->known_jobs, address);
     if (known == NULL || (!replaces && known->id != 0))
         return;
-    if (known->id != 0 && known->id != id) /* the pushes were for a deleted job */
+    if (known->id != 0 && known->id != id) { /* the pushes were for a deleted job */
         known->own = (struct own_rounds){0};
+        spread_job_release(known->spread);
+        known->spread = NULL;
+    }
     known->id = id;
+}
+
+void known_jobs_learn_spread(gf_client *client, struct spread_job *job)
+{
+    struct job_address address = {.job = job->name};
+    for (uint32_t share = job->layout.n_shares; share-- > 0;) {
+        address.link = spread_link(client, job->name, share);
+        known_jobs_learn(client, address, job->ids[share], true);
+    }
+    struct known_job *first = known_job_find(&client->known_jobs, address);
+    if (first == NULL)
+        return;
+    if (first->spread != NULL && memcmp(first->spread->ids, job->ids, sizeof job->ids) == 0)
+        return; /* it remembers the handle's pushes */
+    spread_job_release(first->spread);
+    atomic_fetch_add(&job->references, 1);
+    first->spread = job;
+    atomic_store(&client->known_jobs.has_spread, true);
+}
+
+struct spread_job *known_jobs_spread(gf_client *client, const char *job, const gf_part *part)
+{
+    if (job == NULL)
+        return NULL;
+    pthread_mutex_lock(&client->lock);
+    const struct known_job *known =
+        known_job_find(&client->known_jobs, client_job_address(client, job, part));
+    struct spread_job *spread = known != NULL ? known->spread : NULL;
+    if (spread != NULL)
+        atomic_fetch_add(&spread->references, 1);
+    pthread_mutex_unlock(&client->lock);
+    return spread;
 }
 
 struct own_rounds *known_jobs_own_rounds(gf_client *client, struct job_address address, bool adds)

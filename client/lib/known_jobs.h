@@ -11,15 +11,19 @@
  *      later, and the server has the part, the next push or pull fails. */
 #pragma once
 
+#include <stdatomic.h>
+
 #include "base/list.h"
 #include "base/servers.h"
 #include "gradfold/job.h"
 
 struct link;
+struct spread_job;
 
 struct known_jobs {
     struct list list; /* struct known_job.entry, the one that was used last at the front */
     size_t n;
+    atomic_bool has_spread;          /* false spares each push and pull a search */
     unsigned questions[SERVERS_MAX]; /* open requests of known_jobs_ask_others(), by server */
 };
 
@@ -67,6 +71,12 @@ gf_code known_jobs_id(gf_client *client, struct job_address address, uint64_t *i
 
 /* Notes the id of the part. replaces: also if the handle knows a different id. Hold the lock. */
 void known_jobs_learn(gf_client *client, struct job_address address, uint64_t id, bool replaces);
+
+/* Notes the ids of all shares, and takes a reference unless it has the job. Hold the lock. */
+void known_jobs_learn_spread(gf_client *client, struct spread_job *job);
+
+/* Returns a reference. NULL: the handle knows no such spread job. Do not hold the lock. */
+struct spread_job *known_jobs_spread(gf_client *client, const char *job, const gf_part *part);
 
 /* Asks the other servers whether they have the part with this number, too. GF_ALREADY_EXISTS: another server has the part. Do not hold the
  * lock. */

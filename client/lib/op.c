@@ -2,7 +2,6 @@
 
 #include <stdlib.h>
 
-#include "lib/pull.h"
 #include "lib/push.h"
 #include "link/clock.h"
 #include "link/keep_alive.h"
@@ -39,6 +38,13 @@ static bool op_is_complete(const struct gf_op *op)
 
 /* -- Submission and completion ----------------------------------------------------------------- */
 
+void op_complete(struct gf_op *op)
+{
+    op->ended_ms = clock_now_ms();
+    op->client->driver.news = true;
+    atomic_store_explicit(&op->complete, true, memory_order_release);
+}
+
 static void op_part_ended(struct request *request)
 {
     struct gf_op *op = request->owner;
@@ -53,11 +59,8 @@ static void op_part_ended(struct request *request)
         keep_alive_flush(op->push->link); /* nobody waits for the sums any more */
     if (request == op->push && --op->client->pushes_in_flight == 0)
         op->client->driver.news = true;
-    if (--op->in_flight > 0)
-        return;
-    op->ended_ms = clock_now_ms();
-    op->client->driver.news = true;
-    atomic_store_explicit(&op->complete, true, memory_order_release);
+    if (--op->in_flight == 0)
+        op_complete(op);
 }
 
 static void op_submit_part(struct gf_op *op, struct request *request)
@@ -88,6 +91,8 @@ static gf_code op_submit(struct gf_op *op, bool background, gf_error *error)
         op_submit_part(op, op->push);
         op_submit_part(op, op->pull);
         op_submit_part(op, op->other);
+        if (op->plan != NULL)
+            op->plan->start(op);
     }
     if (code == GF_OK && background)
         event_loop_attend(client);
@@ -127,6 +132,8 @@ gf_code op_start(gf_client *client, struct request *request, struct gf_op **op, 
 static gf_code op_outcome(const struct gf_op *op, gf_error *error)
 {
     const struct request *parts[] = {op->push, op->pull, op->other};
+    if (op->plan != NULL)
+        return op->plan->outcome(op, error);
     for (size_t i = 0; i < 3; i++)
         if (parts[i] != NULL && parts[i]->outcome.code != GF_OK)
             return report_copy(error, &parts[i]->outcome);
@@ -169,6 +176,8 @@ static void op_cancel(gf_client *client, struct gf_op *op)
     struct request *parts[] = {op->push, op->pull, op->other};
     gf_error cancelled;
     report(&cancelled, GF_CLIENT_CANCELLED, "the operation was cancelled");
+    if (op->plan != NULL && !op_is_complete(op))
+        op->plan->cancel(op, &cancelled);
     for (size_t i = 0; i < 3; i++)
         if (parts[i] != NULL)
             request_done(parts[i], &cancelled);
@@ -202,6 +211,8 @@ void gf_op_free(gf_op *op)
     }
     if (op->watcher != NULL)
         op->watcher->free(op);
+    if (op->plan != NULL)
+        op->plan->free(op);
     request_free(op->push);
     request_free(op->pull);
     request_free(op->other);
@@ -346,12 +357,4 @@ bool gf_flush(gf_client *client, uint32_t timeout_ms)
 bool gf_op_test(gf_op *op)
 {
     return op_is_complete(op);
-}
-
-bool gf_op_pull_result(gf_op *op, gf_pull_result *result)
-{
-    if (op->pull == NULL || !gf_op_test(op) || op->pull->outcome.code != GF_OK)
-        return false;
-    pull_take_result(op->pull, result);
-    return true;
 }

@@ -21,6 +21,14 @@ struct op_watcher {
     void (*free)(struct gf_op *op);         /* the handle may be closed */
 };
 
+/* An operation that makes its requests itself. The first two functions run with the lock. */
+struct op_plan {
+    void (*start)(struct gf_op *op); /* op_complete() is called once, now or later */
+    void (*cancel)(struct gf_op *op, const gf_error *reason); /* completes the operation */
+    gf_code (*outcome)(const struct gf_op *op, gf_error *error);
+    void (*free)(struct gf_op *op); /* the handle may be closed */
+};
+
 struct gf_op {
     gf_client *client;    /* must not be used once `complete` is set: it may be closed */
     atomic_bool complete; /* once it is set, the library does not touch the operation */
@@ -32,7 +40,12 @@ struct gf_op {
     struct request *other;            /* the request of a call without tensors */
     const struct op_watcher *watcher; /* NULL: none */
     void *watched;                    /* belongs to the watcher */
+    const struct op_plan *plan;       /* in place of the requests above; NULL: none */
+    void *planned;                    /* belongs to the plan */
 };
+
+/* The owner may free the operation at once. Hold the lock. */
+void op_complete(struct gf_op *op);
 
 /* Returns an operation without requests, or NULL without memory. */
 struct gf_op *op_new(gf_client *client);
@@ -66,6 +79,9 @@ gf_code transfer_start(gf_client *client, const gf_push_args *push, const gf_pul
 gf_code job_create_start(gf_client *client, const gf_job_args *args, gf_op **op, gf_error *error);
 gf_code job_delete_start(gf_client *client, const char *name, const gf_part *part,
                          uint32_t timeout_ms, gf_op **op, gf_error *error);
+
+/* Describes a job of which the handle knows no id. Returns true if it is spread. */
+bool job_discover_spread(gf_client *client, const char *name);
 
 /* The two halves of gf_read(). The first sets *op on success, and the second *keys. */
 gf_code keys_read_start(gf_client *client, const gf_key_args *args, bool background, gf_op **op,

@@ -22,12 +22,6 @@ struct earlier_push {
     struct job_address address; /* the texts lie behind this structure */
 };
 
-static struct job_address address_of(const struct request *push)
-{
-    const Gradfold__V1__Push *message = push_message(push);
-    return (struct job_address){push->link, message->job, message->part};
-}
-
 /* -- Earlier pushes -- */
 
 static void earlier_push_release(struct earlier_push *push)
@@ -51,7 +45,7 @@ void own_pushes_free(gf_client *client)
 static gf_code earlier_push_add(gf_op *op, gf_error *error)
 {
     const Gradfold__V1__Push *message = push_message(op->push);
-    const struct job_address address = address_of(op->push);
+    const struct job_address address = push_address(op->push);
     struct earlier_push *push = malloc(sizeof *push + job_address_text_bytes(address));
     if (push == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a push");
@@ -72,7 +66,7 @@ static bool precedes(const struct earlier_push *push, const struct request *fina
 {
     const Gradfold__V1__Push *message = push_message(final);
     return !push->is_final && push->round == message->round && push->worker == message->worker &&
-           job_addresses_are_equal(push->address, address_of(final));
+           job_addresses_are_equal(push->address, push_address(final));
 }
 
 /* A pull after GF_CONFLICT makes the server count the push of a vanished worker. Only a program
@@ -142,9 +136,9 @@ static void explain_refused_final(gf_client *client, struct request *final)
 
 /* -- The last push of a part -- */
 
-static bool is_same_push(const struct own_round *own, const Gradfold__V1__Push *message)
+static bool is_same_push(const struct own_round *own, struct own_round push)
 {
-    return own->exists && own->round == message->round && own->worker == message->worker;
+    return own->exists && own->round == push.round && own->worker == push.worker;
 }
 
 static void note_submitted(struct own_rounds *own, const Gradfold__V1__Push *message)
@@ -156,16 +150,16 @@ static void note_submitted(struct own_rounds *own, const Gradfold__V1__Push *mes
 
 /* After a refusal, a pull means what it has meant before. After a conflict, the round has a push of
  * the worker, and after a timeout it may have one. */
-static void note_ended(struct own_rounds *own, const Gradfold__V1__Push *message, gf_code code)
+void own_rounds_note_ended(struct own_rounds *own, struct own_round push, gf_code code)
 {
     const bool is_refused = code != GF_OK && code != GF_CONFLICT && code != GF_ALREADY_EXISTS &&
                             code != GF_DEADLINE_EXCEEDED && code != GF_CLIENT_CANCELLED;
-    const bool is_current = own->submitted.round == message->round;
+    const bool is_current = own->submitted.round == push.round;
     if (code == GF_CONFLICT && is_current && own->conflict == CONFLICT_NONE)
         own->conflict = CONFLICT_UNSEEN;
     if (!is_refused)
-        own->standing = (struct own_round){true, message->round, message->worker};
-    else if (is_same_push(&own->submitted, message))
+        own->standing = push;
+    else if (is_same_push(&own->submitted, push))
         own->submitted = own->standing;
 }
 
@@ -173,7 +167,7 @@ static void note_ended(struct own_rounds *own, const Gradfold__V1__Push *message
  * wait behind the push must name the round if they are sent again. */
 static void note_open_round(gf_client *client, const struct request *push)
 {
-    struct own_rounds *own = known_jobs_own_rounds(client, address_of(push), false);
+    struct own_rounds *own = known_jobs_own_rounds(client, push_address(push), false);
     if (own == NULL || !own->holds_weights)
         return;
     gf_push_result result;
@@ -186,7 +180,7 @@ static void note_open_round(gf_client *client, const struct request *push)
     list_each (entry, &push->link->open_pulls) {
         struct request *pull = list_entry(entry, struct request, open);
         if (pull->order > push->order &&
-            job_addresses_are_equal(pull_address(pull), address_of(push)))
+            job_addresses_are_equal(pull_address(pull), push_address(push)))
             pull_set_own_push(pull, result.round, own->submitted.worker, false);
     }
 }
@@ -210,7 +204,7 @@ static gf_code begin_push(gf_op *op, bool is_asynchronous, gf_error *error)
     op->push->link->owes_goodbye = true;
     if (!message->has_round)
         return GF_OK;
-    struct own_rounds *own = known_jobs_own_rounds(op->client, address_of(op->push), true);
+    struct own_rounds *own = known_jobs_own_rounds(op->client, push_address(op->push), true);
     if (own == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a push");
     if (message->final)
@@ -256,9 +250,10 @@ static void own_pushes_end(gf_op *op)
         earlier->failure = *outcome;
     if (message->n_after > 0 && outcome->code == GF_INVALID_ARGUMENT)
         explain_refused_final(op->client, op->push);
-    struct own_rounds *own = known_jobs_own_rounds(op->client, address_of(op->push), false);
+    struct own_rounds *own = known_jobs_own_rounds(op->client, push_address(op->push), false);
     if (own != NULL)
-        note_ended(own, message, outcome->code);
+        own_rounds_note_ended(own, (struct own_round){true, message->round, message->worker},
+                              outcome->code);
 }
 
 static void own_pushes_note_seen(gf_op *op)

@@ -14,5 +14,8 @@
 /* For each push and pull that the program makes. */
 extern const struct op_watcher own_pushes_watcher;
 
+/* A push to a numbered round has ended with this code. */
+void own_rounds_note_ended(struct own_rounds *own, struct own_round push, gf_code code);
+
 /* Frees what the handle remembers. */
 void own_pushes_free(gf_client *client);

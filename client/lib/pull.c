@@ -105,15 +105,16 @@ static gf_code pull_prepare(struct link *link, struct request *request, gf_error
 
 /* -- The answer -------------------------------------------------------------------------------- */
 
-static gf_code pull_refuse_memory(const gf_gradient *memory, enum dtype dtype,
-                                  const uint64_t *shape, size_t ndim, uint64_t bytes,
-                                  gf_error *error)
+gf_code pull_check_memory(const gf_gradient *memory, enum dtype dtype, const uint64_t *shape,
+                          size_t ndim, uint64_t bytes, gf_error *error)
 {
     char text[SHAPE_TEXT_MAX];
     if (memory->dtype != 0 && (int)memory->dtype != (int)dtype)
         return report(error, GF_CLIENT_BUFFER,
                       "pull: node %" PRIu64 " is %s, the caller expects %s", memory->node,
                       dtype_name((int)dtype), gf_dtype_name(memory->dtype));
+    if (bytes == memory->bytes)
+        return GF_OK;
     return report(
         error, GF_CLIENT_BUFFER,
         "pull: node %" PRIu64 " is %s %s, %" PRIu64 " bytes; the caller's memory has %" PRIu64,
@@ -139,10 +140,8 @@ static gf_code pull_check_sums(const struct pull_request *pull,
             !checked_add(*total, bytes, total))
             return report(error, GF_CLIENT_PROTOCOL,
                           "pull: gradient %zu of the answer was not requested", i);
-        const bool fits =
-            bytes == memory->bytes && (memory->dtype == 0 || (int)memory->dtype == dtype);
-        if (!fits && code == GF_OK)
-            code = pull_refuse_memory(memory, (enum dtype)dtype, shape, ndim, bytes, error);
+        if (code == GF_OK)
+            code = pull_check_memory(memory, (enum dtype)dtype, shape, ndim, bytes, error);
     }
     return code;
 }
@@ -191,28 +190,11 @@ static gf_code pull_aim(struct pull_request *pull, gf_error *error)
     return GF_OK;
 }
 
-static uint64_t pull_aligned(uint64_t bytes)
-{
-    return (bytes + 63) / 64 * 64;
-}
-
 /* Receives the sums in memory of the view, because the connection shares no memory. */
 static gf_code pull_keep(struct pull_request *pull, gf_error *error)
 {
-    uint64_t total = 0;
-    bool fits = true;
-    for (size_t i = 0; i < pull->n && fits; i++)
-        fits = pull->gradients[i].bytes <= INT64_MAX &&
-               checked_add(total, pull_aligned(pull->gradients[i].bytes), &total);
-    uint8_t *data = fits ? view_allocate(pull->view, total) : NULL;
-    if (data == NULL)
-        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a view of %" PRIu64 " bytes",
-                      total);
-    for (size_t i = 0; i < pull->n; i++) {
-        pull->gradients[i].data = data;
-        data += pull_aligned(pull->gradients[i].bytes);
-    }
-    return pull_aim(pull, error);
+    const gf_code code = view_place(pull->view, pull->gradients, pull->n, error);
+    return code == GF_OK ? pull_aim(pull, error) : code;
 }
 
 /* Returns where a sum lies in the segment. NULL: it has no contributions, and is zero. */
@@ -411,7 +393,7 @@ static gf_code pull_check_nodes_differ(const gf_pull_args *args, gf_error *error
     return code;
 }
 
-static gf_code pull_check(const gf_pull_args *args, gf_error *error)
+gf_code pull_check(const gf_pull_args *args, gf_error *error)
 {
     if (args->job == NULL)
         return report(error, GF_INVALID_ARGUMENT, "pull: job is NULL");

@@ -1,6 +1,7 @@
 /* A pull request: gradients are received directly into the caller's memory, or read in a view. */
 #pragma once
 
+#include "base/dtype.h"
 #include "lib/client.h"
 
 struct pull_options {
@@ -13,6 +14,13 @@ struct pull_options {
     struct link *link; /* in place of the link that the name of the job gives */
     const Gradfold__V1__Blob *blob;
 };
+
+/* Checks what needs no knowledge of the job. */
+gf_code pull_check(const gf_pull_args *args, gf_error *error);
+
+/* GF_CLIENT_BUFFER: the memory does not fit a sum with this dtype, shape and size. */
+gf_code pull_check_memory(const gf_gradient *memory, enum dtype dtype, const uint64_t *shape,
+                          size_t ndim, uint64_t bytes, gf_error *error);
 
 /* Makes a request that is not submitted yet. *request is set on success only. */
 gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct pull_options options,

@@ -201,8 +201,7 @@ static const struct request_kind push_kind = {
 
 /* -- Making a push ----------------------------------------------------------------------------- */
 
-/* Sets *n_dimensions to that of all shapes together. */
-static gf_code push_check(const gf_push_args *args, size_t *n_dimensions, gf_error *error)
+gf_code push_check(const gf_push_args *args, size_t *n_dimensions, gf_error *error)
 {
     if (args->job == NULL)
         return report(error, GF_INVALID_ARGUMENT, "push: job is NULL");
@@ -498,6 +497,12 @@ bool push_is_held_in_buffers(const struct request *request)
 const Gradfold__V1__Push *push_message(const struct request *request)
 {
     return &((const struct push_request *)request)->message;
+}
+
+struct job_address push_address(const struct request *request)
+{
+    const Gradfold__V1__Push *message = push_message(request);
+    return (struct job_address){request->link, message->job, message->part};
 }
 
 bool push_has_drawn_sequence(const struct request *request)

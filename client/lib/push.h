@@ -15,6 +15,9 @@ struct push_options {
     const Gradfold__V1__Blob *blob;
 };
 
+/* Checks what needs no knowledge of the job. Sets *n_dimensions to that of all shapes together. */
+gf_code push_check(const gf_push_args *args, size_t *n_dimensions, gf_error *error);
+
 /* Makes a request that is not submitted yet. *request is set on success only. */
 gf_code push_request_new(gf_client *client, const gf_push_args *args, struct push_options options,
                          struct request **request, gf_error *error);
@@ -34,6 +37,9 @@ bool push_is_held_in_buffers(const struct request *request);
 
 /* The arguments of the push, without its tensors. */
 const Gradfold__V1__Push *push_message(const struct request *request);
+
+/* The texts belong to the request. */
+struct job_address push_address(const struct request *request);
 
 /* The library has chosen the sequence, so the program does not know it. */
 bool push_has_drawn_sequence(const struct request *request);

@@ -5,6 +5,7 @@
 #include "lib/own_pushes.h"
 #include "lib/pull.h"
 #include "lib/push.h"
+#include "lib/spread_op.h"
 #include "link/report.h"
 
 enum {
@@ -84,8 +85,6 @@ static gf_code transfer_add_pull(struct gf_op *op, gf_pull_args *args, struct tr
                                  gf_error *error)
 {
     gf_code code = GF_OK;
-    if (args->view && !mode.viewable)
-        return report(error, GF_INVALID_ARGUMENT, "pull: a view needs a gf_pull_result");
     if (!mode.by_name)
         code = transfer_identify(op->client, args->job, args->part, &args->job_id, error);
     if (code != GF_OK)
@@ -94,6 +93,25 @@ static gf_code transfer_add_pull(struct gf_op *op, gf_pull_args *args, struct tr
                                          .is_paired = mode.is_paired,
                                          .is_chunk = mode.is_chunk};
     return pull_request_new(op->client, args, options, &op->pull, error);
+}
+
+/* Sets *job to a reference, or to NULL if the handle knows no spread job of this name. */
+static gf_code transfer_find_spread(gf_client *client, const gf_push_args *push,
+                                    const gf_pull_args *pull, struct spread_job **job,
+                                    gf_error *error)
+{
+    struct spread_job *pushed = push ? known_jobs_spread(client, push->job, push->part) : NULL;
+    struct spread_job *pulled = pull ? known_jobs_spread(client, pull->job, pull->part) : NULL;
+    *job = push != NULL ? pushed : pulled;
+    if (push == NULL || pull == NULL)
+        return GF_OK;
+    spread_job_release(pulled);
+    if (pushed == pulled)
+        return GF_OK;
+    spread_job_release(pushed);
+    return report(
+        error, GF_INVALID_ARGUMENT,
+        "cannot push to one job and pull from another in one call: one of them is spread");
 }
 
 /* Submits a push, a pull or both. *op is set on success only. */
@@ -108,11 +126,23 @@ static gf_code transfer_submit(gf_client *client, const gf_push_args *push,
         code = args_read(&push_args, sizeof push_args, push, "gf_push_args", error);
     if (pull != NULL && code == GF_OK)
         code = args_read(&pull_args, sizeof pull_args, pull, "gf_pull_args", error);
+    push = push != NULL ? &push_args : NULL;
+    pull = pull != NULL ? &pull_args : NULL;
+    if (code == GF_OK && pull != NULL && pull->view && !mode.viewable)
+        code = report(error, GF_INVALID_ARGUMENT, "pull: a view needs a gf_pull_result");
+    struct spread_job *spread = NULL;
+    if (code == GF_OK && atomic_load(&client->known_jobs.has_spread) && !mode.by_name)
+        code = transfer_find_spread(client, push, pull, &spread, error);
     if (code != GF_OK)
         return code;
     struct gf_op *made = op_new(client);
-    if (made == NULL)
+    if (made == NULL) {
+        spread_job_release(spread);
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for an operation");
+    }
+    if (spread != NULL)
+        return op_submit_or_free(made, spread_op_init(made, spread, push, pull, error),
+                                 mode.background, op, error);
     made->watcher = mode.by_name ? NULL : &own_pushes_watcher;
     mode.is_paired =
         push != NULL && pull != NULL && transfer_is_paired(client, &push_args, &pull_args);
@@ -130,6 +160,17 @@ gf_code transfer_start(gf_client *client, const gf_push_args *push, const gf_pul
     return transfer_submit(client, push, pull, mode, op, error);
 }
 
+/* A share has refused a request of a handle that did not know the job, which it now does. */
+static bool transfer_discovers_spread(gf_client *client, const gf_op *op)
+{
+    struct request *request = op->push != NULL ? op->push : op->pull;
+    if (request == NULL || request->outcome.code != GF_INVALID_ARGUMENT)
+        return false;
+    const struct job_address address =
+        op->push != NULL ? push_address(request) : pull_address(request);
+    return texts_are_equal(address.part, NULL) && job_discover_spread(client, address.job);
+}
+
 static gf_code transfer_run(gf_client *client, const gf_push_args *push, const gf_pull_args *pull,
                             gf_push_result *pushed, gf_pull_result *pulled, gf_error *error)
 {
@@ -138,10 +179,17 @@ static gf_code transfer_run(gf_client *client, const gf_push_args *push, const g
     gf_code code = transfer_submit(client, push, pull, mode, &op, error);
     if (code == GF_OK)
         code = gf_op_wait(op, error);
+    if (code != GF_OK && op != NULL && transfer_discovers_spread(client, op)) {
+        gf_op_free(op);
+        op = NULL;
+        code = transfer_submit(client, push, pull, mode, &op, error);
+        if (code == GF_OK)
+            code = gf_op_wait(op, error);
+    }
     if (code == GF_OK && pushed != NULL)
-        push_result(op->push, pushed);
+        gf_op_push_result(op, pushed);
     if (code == GF_OK && pulled != NULL)
-        pull_take_result(op->pull, pulled);
+        gf_op_pull_result(op, pulled);
     gf_op_free(op);
     return code;
 }
@@ -184,8 +232,20 @@ gf_code gf_push_pull_submit(gf_client *client, const gf_push_args *push, const g
 
 bool gf_op_push_result(gf_op *op, gf_push_result *result)
 {
+    if (op->plan != NULL)
+        return gf_op_test(op) && spread_op_push_result(op, result);
     if (op->push == NULL || !gf_op_test(op) || op->push->outcome.code != GF_OK)
         return false;
     push_result(op->push, result);
+    return true;
+}
+
+bool gf_op_pull_result(gf_op *op, gf_pull_result *result)
+{
+    if (op->plan != NULL)
+        return gf_op_test(op) && spread_op_pull_result(op, result);
+    if (op->pull == NULL || !gf_op_test(op) || op->pull->outcome.code != GF_OK)
+        return false;
+    pull_take_result(op->pull, result);
     return true;
 }

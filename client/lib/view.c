@@ -1,8 +1,12 @@
 #include "lib/view.h"
 
+#include <inttypes.h>
 #include <stdlib.h>
 #include <sys/mman.h>
+#include <sys/param.h>
 
+#include "base/checked.h"
+#include "link/report.h"
 #include "link/view_pin.h"
 
 enum {
@@ -26,7 +30,7 @@ gf_view *view_new(void)
     return view;
 }
 
-uint8_t *view_allocate(gf_view *view, uint64_t bytes)
+static uint8_t *view_allocate(gf_view *view, uint64_t bytes)
 {
     /* the view may have memory for an earlier answer that was not received completely */
     free(view->memory);
@@ -35,6 +39,24 @@ uint8_t *view_allocate(gf_view *view, uint64_t bytes)
         posix_memalign(&view->memory, VIEW_ALIGNMENT, bytes + (bytes == 0)) != 0)
         return NULL;
     return view->memory;
+}
+
+gf_code view_place(gf_view *view, gf_gradient *gradients, size_t n, gf_error *error)
+{
+    uint64_t total = 0;
+    bool fits = true;
+    for (size_t i = 0; i < n && fits; i++)
+        fits = gradients[i].bytes <= INT64_MAX &&
+               checked_add(total, roundup(gradients[i].bytes, (uint64_t)VIEW_ALIGNMENT), &total);
+    uint8_t *data = fits ? view_allocate(view, total) : NULL;
+    if (data == NULL)
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for a view of %" PRIu64 " bytes",
+                      total);
+    for (size_t i = 0; i < n; i++) {
+        gradients[i].data = data;
+        data += roundup(gradients[i].bytes, (uint64_t)VIEW_ALIGNMENT);
+    }
+    return GF_OK;
 }
 
 /* Pages that are only read as zeros need no memory. All views of a client share them. */

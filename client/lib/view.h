@@ -7,8 +7,8 @@
 /* Makes an empty view. NULL: there is no memory. */
 gf_view *view_new(void);
 
-/* Allocates memory of the view, aligned for tensors. NULL: there is no memory. */
-uint8_t *view_allocate(gf_view *view, uint64_t bytes);
+/* Sets the `data` of each gradient to new memory of the view. */
+gf_code view_place(gf_view *view, gf_gradient *gradients, size_t n, gf_error *error);
 
 /* Returns at least `bytes` zeros, valid as long as the view. NULL: there is no memory. */
 const void *view_zeros(gf_client *client, gf_view *view, uint64_t bytes);

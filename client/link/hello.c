@@ -56,6 +56,7 @@ static gf_code hello_accept(struct link *link, struct request *request,
         .heartbeat_ms = result->heartbeat_ms,
         .takes_goodbye = result->takes_goodbye,
         .takes_weights = result->takes_weights,
+        .takes_shares = result->takes_shares,
         .lossless = result->lossless && ((struct hello *)request)->offers_lossless,
     };
     for (size_t i = 0; i < result->n_dead_ranks && i < GF_RANKS_MAX; i++)

@@ -27,6 +27,7 @@ struct hello_answer {
     uint32_t heartbeat_ms;
     bool takes_goodbye;
     bool takes_weights;
+    bool takes_shares;
     bool lossless; /* compressed or raw sections follow this answer: see lossless/sections.h */
 };
 

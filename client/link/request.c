@@ -19,6 +19,8 @@ gf_code request_reserve(struct request *request, size_t n, gf_error *error)
 gf_code request_pack(struct request *request, Gradfold__V1__Request *message, gf_error *error)
 {
     SET(message, id, request->id);
+    if (request->is_for_share)
+        SET(message, spread, true);
     size_t n = gradfold__v1__request__get_packed_size(message);
     if (n > UINT32_MAX)
         return report(error, GF_TOO_LARGE, "the header of the request has %zu bytes", n);

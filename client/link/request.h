@@ -117,6 +117,8 @@ struct request {
     struct list blocker; /* with blocks_series: list entry in link.blockers */
     bool needs_weights;  /* a server without held weights would ignore fields of the request */
 
+    bool is_for_share; /* sets Request.spread */
+
     /* destination of the reply's body; an owned array that points to borrowed memory */
     struct iovec *into;
     size_t n_into;

@@ -30,6 +30,7 @@ static const struct {
     {"CLIENT_BUFFER", "a gradient has a different dtype or size than its node", false},
     {"CLIENT_SYSTEM", "the system refused a thread or a file descriptor", true},
     {"CLIENT_PENDING", "the collective is not complete yet", true},
+    {"ROUND_LOST", "the round of a spread job has only a part of some push", false},
 };
 
 static int own_index(gf_code code)

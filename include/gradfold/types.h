@@ -55,7 +55,8 @@ typedef enum gf_code {
     GF_CLIENT_PROTOCOL = 103,  /* the server sent an invalid answer */
     GF_CLIENT_BUFFER = 104,    /* a gradient has a different dtype or size than its node */
     GF_CLIENT_SYSTEM = 105,    /* the system refused a thread or a file descriptor */
-    GF_CLIENT_PENDING = 106    /* the collective is not complete yet */
+    GF_CLIENT_PENDING = 106,   /* the collective is not complete yet */
+    GF_ROUND_LOST = 107        /* the round of a spread job has only a part of some push */
 } gf_code;
 
 /* "NOT_FOUND", "CLIENT_UNREACHABLE"; "UNKNOWN" for other numbers. Static storage. */

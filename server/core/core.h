@@ -334,7 +334,8 @@ struct event {
     struct peer *peer;
     uint64_t request_id;
     uint64_t uid; /* the request's job must have the part with this uid; 0: any job of its name */
-    union {       /* borrowed until the actions of the step are carried out */
+    bool knows_spread; /* PUSH, PULL, CLOSE_ROUND: the client treats the part as a share */
+    union {            /* borrowed until the actions of the step are carried out */
         struct {
             const struct part_spec *spec;
             struct draft *draft; /* made by core_draft() from the spec */

@@ -72,6 +72,13 @@ struct part_rules {
     bool holds_weights;  /* see core/rounds/weights.h */
 };
 
+/* What makes a part a share of a spread job. Clients cut the model, and join its sums. */
+struct spread {
+    uint64_t servers_hash;
+    uint32_t servers;     /* 0: the part is no share */
+    uint32_t model_nodes; /* the first nodes, which are frozen and only describe the model */
+};
+
 struct part_spec {
     const char *job;
     const char *name;         /* name of the part; "" for the only part of most jobs */
@@ -84,6 +91,7 @@ struct part_spec {
     const struct node_spec *nodes;
     size_t n_nodes;
     struct part_rules rules;
+    struct spread spread;
     /* The number of nodes in each chunk, if the part has the mean gradients of an elastic job. */
     const uint32_t *chunks;
     size_t n_chunks;

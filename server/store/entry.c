@@ -30,7 +30,14 @@ struct entry_part {
 
 enum {
     PART_HAS_ELASTIC_SPEC = 8, /* struct entry_elastic_spec */
-    PART_HOLDS_WEIGHTS = 16    /* since format 11 */
+    PART_HOLDS_WEIGHTS = 16,   /* since format 11 */
+    PART_IS_SHARE = 32         /* struct entry_spread, before the uid; since format 11 */
+};
+
+struct entry_spread {
+    uint64_t servers_hash;
+    uint32_t servers;
+    uint32_t model_nodes;
 };
 
 struct entry_elastic_spec { /* followed by the settings */
@@ -182,7 +189,8 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
                               .error_feedback = rules->error_feedback,
                               .internal = spec->internal,
                               .flags = (spec->has_elastic_spec ? PART_HAS_ELASTIC_SPEC : 0u) |
-                                       (rules->holds_weights ? PART_HOLDS_WEIGHTS : 0u),
+                                       (rules->holds_weights ? PART_HOLDS_WEIGHTS : 0u) |
+                                       (spec->spread.servers > 0 ? PART_IS_SHARE : 0u),
                               .number = spec->number,
                               .n_nodes = spec->n_nodes};
     put_bytes(room, &part, sizeof part);
@@ -201,6 +209,10 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
         put_bytes(room, n->shape, n->ndim * sizeof *n->shape);
         put_name(room, n->name);
     }
+    const struct entry_spread spread = {spec->spread.servers_hash, spec->spread.servers,
+                                        spec->spread.model_nodes};
+    if (spread.servers > 0)
+        put_bytes(room, &spread, sizeof spread);
 }
 
 static void put_elastic_spec(struct entry_room *room, const struct elastic_spec *from)
@@ -539,6 +551,12 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                          .error_feedback = part->error_feedback != 0,
                                          .holds_weights = (part->flags & PART_HOLDS_WEIGHTS) != 0}};
     record->spec = spec;
+    if (part->flags & PART_IS_SHARE) {
+        const struct entry_spread *spread = get_bytes(rest, sizeof *spread);
+        if (spread == NULL)
+            return too_short;
+        spec->spread = (struct spread){spread->servers_hash, spread->servers, spread->model_nodes};
+    }
     const uint64_t *uid = get_bytes(rest, sizeof *uid);
     if (uid == NULL)
         return too_short;

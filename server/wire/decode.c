@@ -77,6 +77,10 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
             .gradients_hash = from->elastic_spec->gradients_hash,
             .reduction = (uint32_t)from->elastic_spec->reduction,
         };
+    if (from->spread)
+        to->spec.spread = (struct spread){.servers_hash = from->spread->servers_hash,
+                                          .servers = from->spread->servers,
+                                          .model_nodes = from->spread->model_nodes};
     if (from->placement && from->n_chunks > 0)
         to->spec.placement = (struct placement){.id = from->placement->id,
                                                 .run = from->placement->run,
@@ -479,7 +483,8 @@ enum code decode_request(struct arena *arena, const Gradfold__V1__Request *messa
                          struct error *error)
 {
     struct event *event = &to->event;
-    *event = (struct event){.request_id = message->id, .uid = message->job_id};
+    *event = (struct event){
+        .request_id = message->id, .uid = message->job_id, .knows_spread = message->spread};
     switch (message->op_case) {
     case GRADFOLD__V1__REQUEST__OP_CREATE_JOB:
         event->kind = EVENT_CREATE_JOB;

@@ -118,6 +118,18 @@ static bool encode_elastic(struct arena *arena, const struct part *part, Gradfol
     return true;
 }
 
+static bool encode_spread(struct arena *arena, const struct part *part, Gradfold__V1__JobSpec *spec)
+{
+    spec->spread = arena_alloc(arena, sizeof *spec->spread);
+    if (!spec->spread)
+        return false;
+    gradfold__v1__spread__init(spec->spread);
+    SET(spec->spread, servers, part->spread.servers);
+    SET(spec->spread, servers_hash, part->spread.servers_hash);
+    SET(spec->spread, model_nodes, part->spread.model_nodes);
+    return true;
+}
+
 /* Without the nodes. */
 static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct part *part,
                                             uint64_t now_ms)
@@ -132,6 +144,8 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
         return NULL;
     gradfold__v1__job_spec__init(spec);
     if (part->is_elastic && !encode_elastic(arena, part, spec))
+        return NULL;
+    if (part_is_share(part) && !encode_spread(arena, part, spec))
         return NULL;
     spec->name = (char *)part->job->name;
     spec->part = (char *)part->name;

@@ -185,6 +185,12 @@ class Pending(Error, TimeoutError):
     code = 106
 
 
+class RoundLost(Error):
+    """A round of a spread job has only a part of some push. Push again in the next round."""
+
+    code = 107
+
+
 BY_CODE = {c.code: c for c in Error.__subclasses__()}
 
 

@@ -110,6 +110,12 @@ static bool may_abandon(const struct elastic_job *elastic)
            most(elastic_job_steps_done(elastic), elastic->saved_step) <= LIMIT_ABANDONED_STEPS;
 }
 
+static bool is_unused_share(const struct part *part)
+{
+    const struct round *open = round_open(part);
+    return part_is_share(part) && open->number == 0 && open->pushes == 0;
+}
+
 void remove_job_request(struct core *core, const struct event *event, struct update *update,
                         struct reply *reply)
 {
@@ -118,6 +124,10 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
         return;
     if (event->abandons && named->loader == event->peer) {
         remove_part_in_use(core, update, named, "its creator could not send the initial weights");
+        return;
+    }
+    if (event->abandons && is_unused_share(named)) {
+        remove_part_in_use(core, update, named, "another server has refused its share");
         return;
     }
     if (named->rules.holds_weights && event->peer->is_no_admin && !event->when_needed) {

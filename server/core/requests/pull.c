@@ -228,7 +228,7 @@ static bool is_mean_of_nothing(const struct pull *pull)
     const struct part *part = pull->part;
     bool has_sums = false;
     if (part->kind != PART_PLAIN || part->rules.reduction != REDUCTION_MEAN ||
-        pull->state != ROUND_CLOSED || part->rules.holds_weights)
+        pull->state != ROUND_CLOSED || part->rules.holds_weights || part_is_share(part))
         return false;
     for (size_t i = 0; i < part->tape.size; i++) {
         if (pull->results != NULL && pull->results->nodes[i].contributions > 0)
@@ -242,10 +242,14 @@ static void explain_overflow(struct pull *pull, uint32_t id)
 {
     const struct node *node = &pull->part->tape.nodes[id];
     const bool is_integer = node->dtype == DTYPE_I32 || node->dtype == DTYPE_I64;
+    char what[LIMIT_NAME + 16];
+    if (part_is_share(pull->part)) /* the user does not know the ids of a share's nodes */
+        snprintf(what, sizeof what, "slice '%s'", node->name);
+    else
+        snprintf(what, sizeof what, "node %" PRIu32, id);
     error_set(&pull->reply.error, CODE_OUT_OF_RANGE,
-              "cannot pull round %" PRIu64 ": node %" PRIu32
-              ": the sum is out of the range of %s%s",
-              pull->number, id, dtype_name((int)node->dtype),
+              "cannot pull round %" PRIu64 ": %s: the sum is out of the range of %s%s",
+              pull->number, what, dtype_name((int)node->dtype),
               is_integer ? ""
                          : ". Use a wider dtype, or create the job with "
                            "non_finite=\"propagate\" to get an infinity");
@@ -751,7 +755,7 @@ void pull_ask(struct core *core, const struct event *event, struct update *updat
     }
     struct reply *reply = reply_to(update, event);
     struct part *part = parts_need(core, event->ask->job, event->ask->part, reply);
-    if (part == NULL) {
+    if (part == NULL || part_check_client(part, event, &reply->error) != CODE_OK) {
         reply_send(core, update, &update->action, reply);
         return;
     }

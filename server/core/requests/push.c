@@ -99,7 +99,8 @@ static enum code make_probe(struct core *core, const struct event *event, struct
     struct part *part = parts_need(core, offer->job, offer->part, reply);
     if (part == NULL)
         return CODE_NOT_FOUND;
-    if (check_kind_of_push(part, offer, error) != CODE_OK)
+    if (part_check_client(part, event, error) != CODE_OK ||
+        check_kind_of_push(part, offer, error) != CODE_OK)
         return error->code;
     if (offer->worker >= part->rules.world_size)
         return error_set(error, CODE_INVALID_ARGUMENT,
@@ -328,14 +329,16 @@ static enum code offer_plain_push(struct core *core, struct offer_check *check)
 /* -- A final push -- */
 
 /* A connection's pushes are decided in their order, so each earlier one has counted or has failed.
- * A final push without tensors is equal in all runs, so it alone proves no repetition. */
+ * A final push without tensors is equal in all runs, so it alone proves no repetition. In a share,
+ * the pieces of a worker's earlier process do as well, because readers notice a mixture. */
 static enum code check_earlier_pushes(struct offer_check *check, bool is_repeated)
 {
     const struct push_offer *offer = check->event->offer;
     for (size_t i = 0; i < offer->n_after; i++) {
         const struct idempotency_key *key =
             idempotency_keys_find(&check->round->keys, offer->worker, offer->after[i]);
-        if (key != NULL && key->refused_for != peer_mark(check->event->peer))
+        const bool takes_any = part_is_share(check->probe->part) && !is_repeated;
+        if (key != NULL && (takes_any || key->refused_for != peer_mark(check->event->peer)))
             continue;
         return error_set(&check->reply->error, is_repeated ? CODE_CONFLICT : CODE_INVALID_ARGUMENT,
                          "round %" PRIu64 ": its earlier push with the sequence %" PRIu64

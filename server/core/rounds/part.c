@@ -132,6 +132,7 @@ enum code part_create(const struct part_spec *spec, struct part **part, struct e
     p->is_elastic = spec->is_elastic;
     p->round_bytes = spec->round_bytes;
     p->rules = effective_rules(spec);
+    p->spread = spec->spread;
     p->refs = 1;
     list_init(&p->link);
     list_init(&p->of_job);
@@ -211,6 +212,11 @@ static enum code compare_chunks(const struct part *part, const struct part_spec 
     return CODE_OK;
 }
 
+static uint64_t model_nodes(struct spread spread, size_t n_nodes)
+{
+    return spread.servers > 0 ? spread.model_nodes : n_nodes;
+}
+
 enum code part_compare(const struct part *part, const struct part_spec *spec, struct error *error)
 {
     const struct part_rules *is = &part->rules;
@@ -221,6 +227,10 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
                              ? "the job exists and holds weights. To join it, give initial "
                                "weights, which are then ignored, or describe the job"
                              : "the job exists, and holds no weights. Choose a different name");
+    if (part_is_share(part) != (spec->spread.servers > 0))
+        return error_set(error, CODE_ALREADY_EXISTS, "the job exists, and is %s",
+                         part_is_share(part) ? "spread. Create it with spread=True"
+                                             : "not spread. Choose a different name");
     const struct {
         const char *what;
         uint64_t is;
@@ -232,7 +242,7 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
         {"reduction", is->reduction, asked.reduction},
         {"accumulation", is->accumulation, asked.accumulation},
         {"non_finite", is->non_finite, asked.non_finite},
-        {"retain_rounds", is->retain_rounds, asked.retain_rounds},
+        {"retain_rounds", part_retained_rounds(part), asked.retain_rounds - part_is_share(part)},
         {"durability", is->durability, asked.durability},
         {"error_feedback", is->error_feedback, asked.error_feedback},
         {"internal", part->internal, spec->internal},
@@ -240,7 +250,10 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
         {"round_bytes", part->round_bytes, spec->round_bytes},
         {"the number of the part", part->number, spec->number},
         {"the placement", part->placement.id, spec->placement.id},
-        {"the number of nodes", part->tape.size, spec->n_nodes},
+        {"the number of servers", part->spread.servers, spec->spread.servers},
+        {"the hash of the servers", part->spread.servers_hash, spec->spread.servers_hash},
+        {"the number of nodes", model_nodes(part->spread, part->tape.size),
+         model_nodes(spec->spread, spec->n_nodes)},
         {"the number of chunks", part->n_chunks, spec->n_chunks},
         {"elastic_spec", part->kind == PART_CHECKPOINT, spec->has_elastic_spec},
     };
@@ -250,10 +263,23 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
                              "the job exists with a different spec: %s is %" PRIu64
                              ", not %" PRIu64,
                              scalars[i].what, scalars[i].is, scalars[i].asked);
-    for (size_t i = 0; i < part->tape.size; i++)
+    for (size_t i = 0; i < least(part->tape.size, spec->n_nodes); i++)
         if (compare_node(&part->tape.nodes[i], &spec->nodes[i], i, error) != CODE_OK)
             return CODE_ALREADY_EXISTS;
+    if (part->tape.size != spec->n_nodes)
+        return error_set(error, CODE_ALREADY_EXISTS, "the job exists, and is cut differently");
     return compare_chunks(part, spec, error);
+}
+
+enum code part_check_client(const struct part *part, const struct event *event, struct error *error)
+{
+    if (!part_is_share(part) || event->knows_spread)
+        return CODE_OK;
+    return error_set(error, CODE_INVALID_ARGUMENT,
+                     "job '%.200s' is spread, and this server has only share %" PRIu32
+                     " of %" PRIu32 ". Create or describe the job first, with the list of all its "
+                     "servers, and with a client newer than 0.18.0",
+                     part->job->name, part->number, part->spread.servers);
 }
 
 void part_ref(struct part *part)

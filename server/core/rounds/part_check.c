@@ -310,6 +310,22 @@ static enum code check_no_weights(const struct part_spec *s, struct error *error
     return CODE_OK;
 }
 
+static enum code check_share(const struct part_spec *s, struct error *error)
+{
+    const struct part_rules *r = &s->rules;
+    if (s->spread.servers > LIMIT_SERVERS || s->number >= s->spread.servers ||
+        s->spread.model_nodes >= s->n_nodes || r->retain_rounds < 2)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "a share has the number of one of at most %d servers, has more nodes than "
+                         "its model, and retains two rounds or more",
+                         LIMIT_SERVERS);
+    if (s->name[0] != '\0' || s->is_elastic || s->internal || r->holds_weights ||
+        (r->quorum != 0 && r->quorum != r->world_size))
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "a share is a plain part without a name, a quorum and weights");
+    return CODE_OK;
+}
+
 enum code part_check(const struct part_spec *spec, struct error *error)
 {
     enum code code = check_job_and_part(spec, error);
@@ -326,6 +342,8 @@ enum code part_check(const struct part_spec *spec, struct error *error)
         code = check_names_unique(spec, error);
     if (code == CODE_OK)
         code = check_model_bytes(spec, error);
+    if (code == CODE_OK && spec->spread.servers > 0)
+        code = check_share(spec, error);
     if (code == CODE_OK && spec->has_elastic_spec)
         code = check_elastic_spec(spec, error);
     if (code == CODE_OK && spec->n_chunks > 0)

@@ -98,6 +98,7 @@ class Job:
         holds_weights: The job was created with `initial`.
         version: The version of the held weights, which is the newest round that they contain. None
             if the job holds no weights, or if its creator is still sending them.
+        n_servers: The servers of a spread job, or of an elastic job's gradients.
     """
 
     part: Part
@@ -117,6 +118,8 @@ class Job:
     job_id: int = 0
     holds_weights: bool = False
     version: int | None = None
+    spread: bool = False
+    n_servers: int = 1
     # The structure of the tree that create_job() got
     _tree: Structure | None = field(default=None, compare=False, repr=False)
 
@@ -265,6 +268,8 @@ def job_of(handle: CData, place: JobAndPart, nodes: tuple[Node, ...] | None) -> 
             "retain_rounds",
             "error_feedback",
             "round_bytes",
+            "spread",
+            "n_servers",
             *_POLICIES,
         )
     }

@@ -1,0 +1,38 @@
+/* What a handle knows of a spread job. docs/design/spread.md has the rules. */
+#pragma once
+
+#include "lib/client.h"
+#include "lib/spread_layout.h"
+
+struct spread_job {
+    atomic_uint references; /* from the handle, and from operations, which may outlive it */
+    struct spread_layout layout;
+    uint64_t ids[SERVERS_MAX]; /* of the shares; the first one is gf_job.id */
+    bool is_mean;
+    bool rejects_non_finite;
+    /* 1 + the round of a GF_CONFLICT that the program has seen; 0: none. */
+    _Atomic uint64_t after_conflict;
+
+    /* The handle's lock guards these fields. */
+    uint64_t open_round;   /* this round has begun on all servers */
+    struct own_rounds own; /* without `conflict` */
+    struct list pushes;    /* the operations whose push is in flight */
+    uint32_t flying;       /* pieces that the last push needed to cover the round trip */
+
+    char name[];
+};
+
+/* The part that is a share. */
+static inline gf_part spread_part(uint32_t share)
+{
+    return (gf_part){.name = "", .number = share};
+}
+
+static inline struct link *spread_link(gf_client *client, const char *job, uint32_t share)
+{
+    const gf_part part = spread_part(share);
+    return client_link(client, job, &part);
+}
+
+/* NULL is allowed. */
+void spread_job_release(struct spread_job *job);
