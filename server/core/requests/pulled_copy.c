@@ -70,10 +70,11 @@ static struct pulled_copy *list_nodes(const struct part *part, const struct pull
     uint64_t *shape = (void *)(copy->nodes + ask->n_nodes);
     for (size_t k = 0; k < ask->n_rows; k++, shape += LIMIT_DIMENSIONS) {
         struct node *node = &copy->nodes[ask->rows[k].index].node;
-        memcpy(shape, node->shape, node->ndim * sizeof *shape);
+        const struct node *table = &part->tape.nodes[ask->nodes[ask->rows[k].index]];
+        memcpy(shape, table->shape, table->ndim * sizeof *shape);
         shape[0] = ask->rows[k].bytes / sizeof(int64_t);
-        node->bytes = bytes_of_rows(node, shape[0]);
-        node->elements = node->bytes / dtype_size(node->dtype);
+        node->bytes = bytes_of_rows(table, shape[0]);
+        node->elements = node->bytes / dtype_size(table->dtype);
         node->shape = shape;
         copy->bytes += ask->rows[k].bytes;
     }

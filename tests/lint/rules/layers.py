@@ -119,9 +119,9 @@ SYSTEM_ONLY = {
     "common/base": PURE_HEADERS
     | {
         "dirent.h",
-        "emmintrin.h",
         "fcntl.h",
         "grp.h",
+        "immintrin.h",
         "linux/magic.h",
         "pwd.h",
         "sys/mman.h",
