@@ -174,6 +174,7 @@ static enum code confirm_part(struct core *core, const struct event *event, stru
         return error_set(&reply->error, CODE_NOT_FOUND, "the placement has been replaced");
     if (part_compare(part, event->spec, &reply->error) != CODE_OK)
         return reply->error.code;
+    job_use(core, event->peer, part->job);
     if (!part->internal || part->kind == PART_GRADIENT_SHARD)
         reservation = admission_reservation_for_round(part);
     if (admission_grow(core, part, &reservation, reply) != CODE_OK)
@@ -254,7 +255,7 @@ void jobs_create(struct core *core, const struct event *event, struct update *up
     struct part *known = job == NULL ? NULL : job_find_part(job, spec->name);
     if (job == NULL)
         leave_ended_jobs(core, event->peer);
-    else
+    else if (known == NULL || !known->rules.holds_weights) /* a refused creator is no worker */
         job_use(core, event->peer, job);
     if (event->draft->part == NULL)
         reply->error = event->draft->error;

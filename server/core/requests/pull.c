@@ -773,8 +773,9 @@ void pull_ask(struct core *core, const struct event *event, struct update *updat
         reply_send(core, update, &update->action, reply);
         return;
     }
-    /* Whoever only reads the result of a training is no worker that keeps the job's name open. */
-    if (!part->rules.holds_weights || part->job->ended_ms == 0)
+    if (part->rules.holds_weights)
+        job_read_weights(core, event->peer, part->job);
+    else
         job_use(core, event->peer, part->job);
     struct pull *pull = pull_create(part, event->ask);
     if (pull == NULL) {

@@ -156,6 +156,15 @@ void job_use(struct core *core, struct peer *peer, struct job *job)
     job->n_workers++;
 }
 
+void job_read_weights(struct core *core, const struct peer *peer, struct job *job)
+{
+    if (peer->reads_only || job->ended_ms != 0)
+        return;
+    job->used_ms = core->now_ms;
+    job->is_shrunk = false;
+    job_watch(core, job);
+}
+
 void job_watch(struct core *core, const struct job *job)
 {
     const uint64_t at_ms = job->used_ms + core->config.job_timeout_ms;

@@ -25,6 +25,10 @@ void job_rename(struct core *core, const struct part *only_part, const char *nam
 /* The peer is a worker of the job from now on, unless it only reads. */
 void job_use(struct core *core, struct peer *peer, struct job *job);
 
+/* A pull keeps the reservation of a running job. But it makes the peer no worker, because a new
+ * training could take an ended model as long as a mere reader stays connected. */
+void job_read_weights(struct core *core, const struct peer *peer, struct job *job);
+
 /* Does nothing if the peer is not a worker of the job. NULL is allowed. */
 void job_leave(struct core *core, struct peer *peer, struct job *job);
 

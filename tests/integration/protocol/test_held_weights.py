@@ -179,6 +179,19 @@ class Rules(WeightsCase):
             self.assertEqual(self.values(self.newest(spec.name)), [[7]])
             self.expect(self.conn.call("create_job", spec=spec), ALREADY_EXISTS, "has ended")
 
+    def test_only_creators_and_pushers_keep_an_ended_job_open(self):
+        nodes = [node(F32, [1])]
+        spec = self.spec(nodes, name=self.loaded(nodes, [[7]]), holds_weights=True)
+        reader, stranger, worker = self.connect(), self.connect(), self.connect()
+        self.expect(reader.call("pull", job=spec.name, wait_ms=WAIT_MS), OK)
+        self.expect(stranger.call("create_job", spec=spec.copy(world_size=9)), ALREADY_EXISTS)
+        self.expect(worker.call("create_job", spec=spec), OK)
+        self.expect(self.conn.call("delete_job", job=spec.name, when_needed=True), OK)
+        self.expect(self.conn.call("create_job", spec=spec), OK)  # `worker` is still there
+        for connection in (worker, self.conn):
+            self.expect(connection.call("delete_job", job=spec.name, when_needed=True), OK)
+        self.expect(self.conn.call("create_job", spec=spec), ALREADY_EXISTS, "has ended")
+
     def test_a_slow_reader_gets_one_whole_version(self):
         n = 1 << 23  # more than the sockets hold
         job, reader = self.begin([node(F32, [n, 1], rows=1)]), self.connect()
