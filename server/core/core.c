@@ -84,12 +84,7 @@ static void free_leftovers(struct core *core)
 {
     list_each (link, &core->refused_pulls)
         pull_end(core, list_entry(link, struct pull, link), false);
-    list_each (link, &core->retired_rounds) {
-        struct round *round = list_entry(link, struct round, link);
-        struct part *part = round->part;
-        round_free(core, round);
-        part_unref(part);
-    }
+    rounds_free_retired(core);
     list_each (link, &core->deleted_parts) {
         list_remove(link);
         part_unref(list_entry(link, struct part, link));

@@ -15,6 +15,9 @@ bool folds_start_early(struct core *core, struct update *update, struct part *pa
  * so that the mean of the open step can use their memory. */
 void rounds_retire_means(struct core *core, struct part *part, uint64_t first_mean);
 
+/* No action and no record may refer to a retired round any more. */
+void rounds_free_retired(struct core *core);
+
 void folds_on_folded(struct core *core, const struct event *event, struct update *update);
 void folds_on_stored(struct core *core, const struct event *event, struct update *update);
 

@@ -3,6 +3,7 @@
 
 import os
 import random
+import re
 import struct
 import tempfile
 from fractions import Fraction
@@ -10,7 +11,7 @@ from fractions import Fraction
 import exact
 import wire
 from case import ServerCase, push_message, tensor
-from server import Server, wait_until
+from server import Server, binary, has_sanitizer, wait_until
 from test_tokens import TokenCase, narrow
 from wire import (
     ALREADY_EXISTS,
@@ -271,6 +272,22 @@ class Stored(WeightsCase):
                 repeated = self.add(job, [tensor(0, [1]), *change], sequence=7)
                 self.assertEqual(repeated.result.verdict, wire.DUPLICATE)
                 self.restart()
+
+    def test_a_restart_does_not_keep_the_rounds_that_it_replays(self):
+        def peak_after_restart():
+            self.restart()
+            with open(f"/proc/{self.server.process.pid}/status", encoding="ascii") as file:
+                return int(re.search(r"VmHWM:\s*(\d+)", file.read())[1]) << 10
+
+        if has_sanitizer(binary()):
+            self.skipTest("a sanitizer keeps freed memory")
+        job = self.loaded([node(F32, [8_000_000, 1], rows=1)], [], world_size=1000, quorum=1)
+        before = peak_after_restart()
+        for sequence in range(1500):  # too few for a snapshot
+            self.add(job, rows(0, [5], [1], 1), sequence=sequence)
+        self.assertLess(peak_after_restart() - before, 8 << 20)
+        self.assertEqual(self.values(self.newest(job, [0], rows=[row_ids(0, [5])])), [[1500]])
+        self.expect(self.conn.call("delete_job", job=job), OK)
 
     def test_random_trainings_with_kills_have_the_exact_weights(self):
         for seed in range(int(os.environ.get("WEIGHTS_SEEDS", "12"))):
