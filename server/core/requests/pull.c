@@ -679,7 +679,9 @@ void pull_forget_peer(struct core *core, struct peer *peer)
     list_each (link, &peer->pulls) {
         struct pull *pull = list_entry(link, struct pull, peer_link);
         const struct round *round = pull->round;
-        if (round != NULL && round->state == ROUND_OPEN && !part_has_quorum(pull->part))
+        /* Each run continues held weights, and a restarted worker has no push to repeat. */
+        const bool awaits_absent = !part_has_quorum(pull->part) && !pull->part->rules.holds_weights;
+        if (round != NULL && round->state == ROUND_OPEN && awaits_absent)
             seats_note_absence(pull->part, peer, round->number);
         pull_end(core, pull, false);
     }

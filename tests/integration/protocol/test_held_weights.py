@@ -193,6 +193,19 @@ class Rules(WeightsCase):
             self.expect(connection.call("delete_job", job=spec.name, when_needed=True), OK)
         self.expect(self.conn.call("create_job", spec=spec), ALREADY_EXISTS, "has ended")
 
+    def test_no_round_waits_for_a_worker_that_was_killed_after_its_push(self):
+        job, killed = self.loaded([node(F32, [1])], [[7]], world_size=2), self.connect()
+        fields = {"round": 1, "final": True, "promises_goodbye": True}
+        self.push(job, [tensor(0, [1])], conn=killed, sequence=123, **fields)
+        killed.send("pull", job=job, round=1, wait_ms=WAIT_MS)
+        self.until_metric("pulls_waiting", 1)
+        killed.close()
+        self.until_metric("pulls_waiting", 0)
+        again = self.push(job, [tensor(0, [1])], INVALID_ARGUMENT, sequence=456, **fields)
+        self.expect(again, INVALID_ARGUMENT, r"pull\(job,1\)")
+        self.push(job, [tensor(0, [2])], worker=1, **fields)
+        self.assertEqual(self.values(self.newest(job, round=1)), [[10]])
+
     def test_a_slow_reader_gets_one_whole_version(self):
         n = 1 << 23  # more than the sockets hold
         job, reader = self.begin([node(F32, [n, 1], rows=1)]), self.connect()
