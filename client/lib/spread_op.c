@@ -443,13 +443,24 @@ static bool take_newest(struct spread_op *op, const struct step *step, const gf_
     return true;
 }
 
-static bool take_answer(struct spread_op *op, const struct step *step, const gf_error *outcome)
+static bool take_begun(struct spread_op *op, gf_error *outcome)
+{
+    const gf_code code = outcome->code;
+    if (code == GF_FUTURE_ROUND) /* the server's words are about a pull */
+        report(outcome, code,
+               "cannot push to job '%.200s' as worker %" PRIu32 ": round %" PRIu64
+               " has not begun. Pull the round before it first",
+               op->job->name, op->push.worker, op->push.round);
+    return code == GF_OK || code == GF_NOT_FOUND ||
+           (code == GF_DEADLINE_EXCEEDED && clock_now_ms() < op->pushing.deadline_ms);
+}
+
+static bool take_answer(struct spread_op *op, const struct step *step, gf_error *outcome)
 {
     const gf_code code = outcome->code;
     switch (step->role) {
     case ROLE_BEGUN:
-        return code == GF_OK || code == GF_NOT_FOUND ||
-               (code == GF_DEADLINE_EXCEEDED && clock_now_ms() < op->pushing.deadline_ms);
+        return take_begun(op, outcome);
     case ROLE_BEFORE:
         return code == GF_OK || code == GF_NOT_FOUND;
     case ROLE_PIECE:
