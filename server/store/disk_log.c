@@ -72,27 +72,15 @@ uint64_t disk_log_batch_bytes(const void *entries, uint64_t bytes)
 
 /* -- Writing -- */
 
-static int write_head(struct disk *disk, enum disk_file file, const struct state_log *copy)
+int disk_log_create(struct disk_log *log, struct disk *disk, const struct state_log *copy,
+                    bool is_lazy)
 {
     struct state_log_head head = {.end = 0}; /* another thread may change copy->head->end now */
     memcpy(&head, copy->head, offsetof(struct state_log_head, end));
     memcpy(head.version, copy->head->version, sizeof head.version);
-    return disk_write(disk, file, 0, &head, sizeof head);
-}
-
-int disk_log_create(struct disk_log *log, struct disk *disk, const struct state_log *copy,
-                    bool is_lazy)
-{
     *log = (struct disk_log){.end = DISK_BLOCK, .is_lazy = is_lazy};
     int error = disk_create_log(disk);
-    return error != 0 ? error : write_head(disk, DISK_NEW_LOG, copy);
-}
-
-/* The head lies in one sector, so a loss of power leaves the old one or the new one. */
-int disk_log_replace_head(struct disk *disk, const struct state_log *copy)
-{
-    const int error = write_head(disk, DISK_LOG, copy);
-    return error != 0 ? error : disk_sync(disk, DISK_LOG) != 0 ? EIO : 0;
+    return error != 0 ? error : disk_write(disk, DISK_NEW_LOG, 0, &head, sizeof head);
 }
 
 static int write_zeros(struct disk *disk, enum disk_file file, uint64_t from, uint64_t to)

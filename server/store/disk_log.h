@@ -67,6 +67,3 @@ struct disk_log_faults {
 MUST_USE enum code disk_log_read(struct disk_log *log, struct disk *disk, struct state_log *copy,
                                  uint64_t room, struct disk_log_faults *faults,
                                  struct error *error);
-
-/* Writes the head of the copy over that of the log, and syncs it. Returns 0 or an errno. */
-MUST_USE int disk_log_replace_head(struct disk *disk, const struct state_log *copy);

@@ -18,7 +18,8 @@
  *    until a record of their elastic job does not keep them. The core has no copy of these blobs,
  *    so tasks read them for each pull.
  * 6. If the log has grown, its copy is compacted, and written to a new file that
- *    replaces the old one. A restart does that, too.
+ *    replaces the old one. A restart does that, too. The first record of a later format also
+ *    needs a new file, and all replies wait until there is space for that.
  *
  * What can go wrong:
  *   any  power is lost        an incomplete last batch is dropped; no client was told of it
@@ -121,7 +122,6 @@ struct disk_store {
     bool writing;              /* a task writes a batch now */
     bool compacts;             /* the next batch begins a new log */
     uint32_t format;           /* the oldest format that allows all new records */
-    bool has_new_head;         /* the file still has the head of an older format */
     bool has_bodies;           /* the next batch names new bodies */
     bool can_shrink;           /* a round was closed or a part deleted since the last compaction */
     uint64_t compact_at;       /* length of the file at which the log is compacted */
@@ -560,9 +560,12 @@ static bool take_batch(struct disk_store *w, struct disk_task *task)
         return false;
     if (!w->compacts && !w->full)
         compact_if_due(w);
-    w->has_new_head |= state_log_raise_format(&w->copy, w->format);
+    /* The head is not overwritten in the old file, because a torn one would lose all jobs. */
+    if (state_log_raise_format(&w->copy, w->format)) {
+        w->taken = STATE_LOG_HEAD_BYTES;
+        w->compacts = true;
+    }
     *task = (struct disk_task){.store = w,
-                               .has_new_head = w->has_new_head,
                                .data = (const char *)w->copy.head + w->taken,
                                .bytes = w->copy.head->end - w->taken,
                                .number = ++w->batches,
@@ -661,8 +664,6 @@ static int run_batch(struct disk_task *task)
         return EIO;
     if (task->compacts)
         error = disk_log_create(&w->log, w->disk, &w->copy, w->store.lazy);
-    else if (task->has_new_head)
-        error = disk_log_replace_head(w->disk, &w->copy);
     if (error == 0)
         error = disk_log_reserve(&w->log, w->disk, file, batch_bytes, w->sizes.ahead);
     task->almost_full = is_full(error) && disk_log_fits(&w->log, batch_bytes);
@@ -722,7 +723,8 @@ void disk_task_run(struct disk_task *task)
 static enum disk_news end_batch(struct disk_store *w, const struct disk_task *task)
 {
     w->writing = false;
-    w->full = is_full(task->error);
+    const bool lacks_descriptor = task->error == EMFILE || task->error == ENFILE;
+    w->full = is_full(task->error) || lacks_descriptor; /* a later format needs a new file */
     w->almost_full = task->almost_full;
     if (w->full) { /* the next batch has the same records, and more */
         w->compacts |= task->compacts;
@@ -731,7 +733,6 @@ static enum disk_news end_batch(struct disk_store *w, const struct disk_task *ta
     if (task->error != 0)
         return DISK_BROKEN;
     w->taken += task->bytes;
-    w->has_new_head = false;
     atomic_store(&w->progress.safe, task->number);
     list_each (link, &w->over) {
         struct disk_body *body = list_entry(link, struct disk_body, list);

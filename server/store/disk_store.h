@@ -75,14 +75,13 @@ struct disk_task {
     struct disk_body *body;   /* NULL: a batch of records */
     const void *data;
     uint64_t bytes;
-    uint64_t number;   /* number of the batch, or of the piece in its body */
-    uint64_t at;       /* offset of the piece in the file `tensors` */
-    uint64_t hash;     /* hash of the piece */
-    bool is_small;     /* the piece belongs to a small body */
-    bool compacts;     /* the batch begins a new log */
-    bool has_new_head; /* the batch needs a later format than the log has */
-    bool has_bodies;   /* the batch names new bodies */
-    bool almost_full;  /* the batch fits the log, but there is little space for more */
+    uint64_t number;  /* number of the batch, or of the piece in its body */
+    uint64_t at;      /* offset of the piece in the file `tensors` */
+    uint64_t hash;    /* hash of the piece */
+    bool is_small;    /* the piece belongs to a small body */
+    bool compacts;    /* the batch begins a new log */
+    bool has_bodies;  /* the batch names new bodies */
+    bool almost_full; /* the batch fits the log, but there is little space for more */
     int error;
     struct peer *ready;     /* with DISK_BODY_READY: the peer whose body is written */
     struct sums_copy *copy; /* with DISK_SUMS_READY: the sums that are written */

@@ -259,8 +259,12 @@ class Stored(WeightsCase):
     def test_0_the_first_weights_raise_the_format(self):
         self.vector_job()
         self.assertEqual(self.stored_format(), 10)
+        old_log = os.open(os.path.join(self.folder.name, "state", "log"), os.O_RDONLY)
+        self.addCleanup(os.close, old_log)
+        old_head = os.pread(old_log, 512, 0)
         self.begin([node(F32, [1])])
         self.assertEqual(self.stored_format(), 11)
+        self.assertEqual(os.pread(old_log, 512, 0), old_head)  # a torn head would lose all jobs
 
     def test_a_job_that_was_half_loaded_is_gone(self):
         job = self.begin([node(F32, [2])])
