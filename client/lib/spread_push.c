@@ -221,9 +221,11 @@ static gf_code make_pieces(struct cutting *cutting, gf_client *client, const str
     gf_tensor *tensors = malloc((layout->piece_begins[layout->n_pieces] + 1) * sizeof *tensors);
     push->pieces = calloc(layout->n_pieces, sizeof(struct request *));
     cutting->room = push->copies = malloc(bytes_to_copy(cutting) + 1);
+    if (tensors == NULL || push->pieces == NULL || push->copies == NULL) {
+        free(tensors);
+        return refuse_for_memory(error);
+    }
     gf_code code = GF_OK;
-    if (tensors == NULL || push->pieces == NULL || push->copies == NULL)
-        code = refuse_for_memory(error);
     for (uint32_t piece = 0; piece < layout->n_pieces && code == GF_OK; piece++)
         code = make_piece(cutting, client, job, piece, tensors, error);
     free(tensors);

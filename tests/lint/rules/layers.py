@@ -84,7 +84,7 @@ MAY_SEE = {
     },
     "client/collectives": {"collectives", "lib", "link", "proto", "base", "gradfold"},
     "client/storage": {"storage", "base", "gradfold"},
-    "client/lib": {"lib", "link", "proto", "access", "tls", "base", "gradfold"},
+    "client/lib": {"lib", "link", "proto", "access", "fold", "tls", "base", "gradfold"},
     "client/link": {"link", "proto", "access", "tls", "lossless", "base"},
 }
 LAYERS = set().union(*MAY_SEE.values())
