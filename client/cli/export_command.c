@@ -120,15 +120,14 @@ static enum exit_status download_job(const struct command_line *line, gf_client 
                                      gf_checkpoint **checkpoint, struct pulled_job *pulled)
 {
     const char *job = line->operands[0], *subtree = command_line_text(line, "subtree");
-    const char *part = command_line_text(line, "part");
     gf_error error;
-    if (part != NULL)
-        return pulled_job_read(pulled, client, job, part, subtree);
+    if (command_line_text(line, "part") != NULL)
+        return pulled_job_read(pulled, line, client);
     /* An elastic job can be on any server of the list, and only this call searches them all. */
     const gf_code code = gf_checkpoint_read(
         client, job, subtree, command_line_on(line, "allow-older"), checkpoint, &error);
     if (code == GF_NOT_FOUND)
-        return pulled_job_read(pulled, client, job, NULL, subtree);
+        return pulled_job_read(pulled, line, client);
     return print_call(code, &error, NULL, "export job", job);
 }
 

@@ -1,4 +1,4 @@
-/* gradfoldctl describe, close, delete, jobs and ping: one request each. */
+/* gradfoldctl describe, delete, jobs and ping, and how a command connects. */
 #include <inttypes.h>
 #include <string.h>
 
@@ -7,6 +7,7 @@
 #include "command.h"
 #include "ended_jobs.h"
 #include "interrupt.h"
+#include "job_parts.h"
 #include "job_settings.h"
 #include "storage/checkpoint_folder.h"
 
@@ -199,6 +200,9 @@ static void print_rules(const gf_job *job)
            job->reduction == GF_MEAN ? "mean" : "sum",
            job->accumulation == GF_IN_ORDER ? "in order of arrival" : "exact",
            job->non_finite == GF_PROPAGATE ? "accepts" : "refuses", kept_text(job).text);
+    if (job->spread)
+        printf("the job is spread over %" PRIu32 " server%s\n", job->n_servers,
+               text_plural(job->n_servers));
     if (job->durability == GF_IN_MEMORY)
         printf("the job ends with the server\n");
     if (job->quorum < job->world_size)
@@ -345,9 +349,11 @@ enum exit_status describe_command(const struct command_line *line)
     if (status == STATUS_DONE)
         status = fetch_job(client, line->operands[0], &job);
     if (status == STATUS_DONE && command_line_on(line, "json")) {
-        status = print_json(
-            json_pack("{s:o, s:o}", "spec", job_settings_json(job), "rounds", rounds_json(job)),
-            JSON_COMPACT);
+        json_t *spread =
+            job->spread ? json_pack("{s:I}", "servers", (json_int_t)job->n_servers) : NULL;
+        status = print_json(json_pack("{s:o, s:o*, s:o}", "spec", job_settings_json(job), "spread",
+                                      spread, "rounds", rounds_json(job)),
+                            JSON_COMPACT);
     } else if (status == STATUS_DONE) {
         const bool is_elastic = has_checkpoint_part(client, job);
         if (is_elastic && job->n_nodes == 0)
@@ -355,68 +361,6 @@ enum exit_status describe_command(const struct command_line *line)
         else
             print_job(job, is_elastic);
     }
-    gf_job_free(job);
-    gf_close(client);
-    return status;
-}
-
-/* -- close -- */
-
-const struct command_option close_options[] = {
-    {.name = "round",
-     .letter = 'r',
-     .value = "N",
-     .kind = OPTION_COUNT,
-     .max = UINT64_MAX - 1,
-     .help = "number of the round [default: the open round]"},
-    OPTION_SERVER,
-    OPTION_TIMEOUT,
-    OPTION_QUIET,
-    OPTION_HELP,
-};
-
-/* An empty round would take the place of a retained one, which may have the only model. With a
- * quorum, only the pushes of final workers count. */
-static enum exit_status check_has_pushes(const gf_job *job, uint64_t number)
-{
-    const bool has_quorum = job->quorum < job->world_size;
-    if (job->holds_weights) /* an empty round leaves them as they are */
-        return STATUS_DONE;
-    for (const gf_round *round = job->rounds; round < job->rounds + job->n_rounds; round++) {
-        const bool is_empty = round->pushes == 0 || (has_quorum && round->n_final_workers == 0);
-        if (round->round == number && round->state == GF_ROUND_OPEN && is_empty)
-            return print_failure(STATUS_FAILED,
-                                 "cannot close round %" PRIu64 " of job '%s': no worker has %s, so "
-                                 "its empty sums would replace the earlier ones. Start a worker, "
-                                 "or delete the job",
-                                 number, job->name,
-                                 round->pushes == 0 ? "pushed to it" : "made its final push");
-    }
-    return STATUS_DONE;
-}
-
-enum exit_status close_command(const struct command_line *line)
-{
-    const char *name = line->operands[0];
-    uint64_t round = command_line_number(line, "round");
-    gf_client *client = NULL;
-    gf_job *job = NULL;
-    gf_error error;
-    gf_round_state state = GF_ROUND_OPEN;
-    enum exit_status status = command_connect(line, &client);
-    if (status == STATUS_DONE)
-        status = fetch_job(client, name, &job);
-    if (status == STATUS_DONE && command_line_text(line, "round") == NULL)
-        round = job->open_round;
-    if (status == STATUS_DONE && !has_checkpoint_part(client, job)) /* the server refuses those */
-        status = check_has_pushes(job, round);
-    if (status == STATUS_DONE) {
-        gf_code code =
-            gf_round_close(client, name, NULL, round, GF_DEFAULT_TIMEOUT, &state, &error);
-        status = print_call(code, &error, name, "close a round of job", name);
-    }
-    if (status == STATUS_DONE && !command_line_on(line, "quiet"))
-        printf("round %" PRIu64 " of job %s is %s\n", round, name, text_round_state(state));
     gf_job_free(job);
     gf_close(client);
     return status;
@@ -472,9 +416,10 @@ static enum exit_status delete_files_of_option(const struct command_line *line, 
 }
 
 /* client: NULL if no server answers. Workers then pass the folder's tombstone on.
- * is_known: the job exists even if the server lacks it. */
+ * is_known: the job exists even if the server lacks it. shares: of a spread job, or zeros. */
 static enum exit_status delete_job_and_files(const struct command_line *line, gf_client *client,
-                                             const char *job, bool is_known)
+                                             const char *job, bool is_known,
+                                             struct share_count shares)
 {
     size_t n_files = 0;
     gf_error error;
@@ -486,7 +431,12 @@ static enum exit_status delete_job_and_files(const struct command_line *line, gf
         return STATUS_DONE;
     if (code != GF_NOT_FOUND || !is_known)
         status = print_call(code, &error, NULL, "delete job", job);
-    if (status == STATUS_DONE && !command_line_on(line, "quiet"))
+    if (status == STATUS_DONE && shares.found < shares.all)
+        print_failure(STATUS_DONE,
+                      "only %lld of the %lld shares of job '%s' were on these servers, and are "
+                      "deleted. The others are lost, or remain on servers outside this list",
+                      shares.found, shares.all, job);
+    else if (status == STATUS_DONE && !command_line_on(line, "quiet"))
         printf("job %s is deleted\n", job);
     return status;
 }
@@ -499,7 +449,7 @@ static enum exit_status delete_job_of_worker(const struct command_line *line,
     if (status == STATUS_DONE && !ended_job_is_erased(directory))
         status = connect_to_directory(directory, line, &client);
     if (status == STATUS_DONE)
-        status = delete_job_and_files(line, client, directory->job, true);
+        status = delete_job_and_files(line, client, directory->job, true, (struct share_count){0});
     gf_close(client);
     if (status == STATUS_DONE && directory->is_home_remote) {
         char folder[PATH_MAX];
@@ -519,7 +469,15 @@ static enum exit_status delete_job(const struct command_line *line, const char *
         return delete_job_of_worker(line, &directory);
     const enum exit_status connected =
         connect_to(command_line_text(line, "server"), job, line, &client);
-    const enum exit_status deleted = delete_job_and_files(line, client, job, false);
+    const struct share_count shares =
+        client != NULL ? job_count_shares(line, job) : (struct share_count){0};
+    const enum exit_status deleted =
+        shares.all > shares.listed
+            ? print_failure(STATUS_FAILED,
+                            "cannot delete job '%s': it is spread over %lld servers, and this list "
+                            "has %lld. Give --server all its servers, even those that are down",
+                            job, shares.all, shares.listed)
+            : delete_job_and_files(line, client, job, false, shares);
     gf_close(client);
     return connected != STATUS_DONE ? connected : deleted;
 }

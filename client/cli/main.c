@@ -30,7 +30,9 @@ static const struct command commands[] = {
      "Closes a round with the pushes that have arrived so far, without waiting for the\n"
      "missing workers, and opens the next round. Closing a round that is already\n"
      "closed has no effect. A round without pushes is refused, because its empty sums\n"
-     "would replace a retained round, unless the job holds weights.",
+     "would replace a retained round, unless the job holds weights. Of a job with\n"
+     "parts, it closes the lowest open round in all parts. It fails if the round of a\n"
+     "spread job is lost, because only some pieces of a push have arrived.",
      RUN(close)},
     {"delete", "delete jobs", "JOB...", "JOB", INT_MAX,
      "Deletes jobs with their sums and weights. Workers that wait for a deleted job\n"

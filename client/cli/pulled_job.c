@@ -5,30 +5,31 @@
 #include <string.h>
 
 #include "command.h"
+#include "job_parts.h"
 #include "job_settings.h"
 #include "storage/arrays.h"
 
 /* A file with only one of the parts would look like a backup of the whole job. */
-static enum exit_status check_has_no_parts(gf_client *client, const gf_job *job)
+static enum exit_status refuse_parts(const char *job)
 {
-    gf_job_names *parts = NULL;
-    gf_error error;
+    print_failure(STATUS_USAGE,
+                  "cannot export job '%s': it has parts. Export each with --part NAME:NUMBER", job);
+    print_hint("`gradfoldctl status --parts %s` lists them", job);
+    return STATUS_USAGE;
+}
+
+static enum exit_status check_has_no_parts(const struct command_line *line, gf_client *client,
+                                           const gf_job *job)
+{
+    json_auto_t *parts = NULL;
     if (has_checkpoint_part(client, job))
         return print_failure(STATUS_FAILED,
                              "cannot export job '%s': NOT_FOUND: it is elastic, and has no "
                              "checkpoint yet",
                              job->name);
-    const gf_code code =
-        gf_job_list_parts(client, job->name, NULL, GF_DEFAULT_TIMEOUT, &parts, &error);
-    enum exit_status status = print_call(code, &error, NULL, "export job", job->name);
-    if (status == STATUS_DONE && (parts->n_names > 1 || job->part[0] != '\0')) {
-        status = print_failure(STATUS_USAGE,
-                               "cannot export job '%s': it has parts. Export each with --part "
-                               "NAME:NUMBER",
-                               job->name);
-        print_hint("`gradfoldctl status --parts %s` lists them", job->name);
-    }
-    gf_job_names_free(parts);
+    const enum exit_status status = job_parts_read(line, "export job", job->name, &parts);
+    if (status == STATUS_DONE && (json_array_size(parts) > 1 || job->part[0] != '\0'))
+        return refuse_parts(job->name);
     return status;
 }
 
@@ -139,9 +140,11 @@ static enum exit_status record_settings(struct pulled_job *pulled, const char *p
     return pulled->settings != NULL ? STATUS_DONE : print_no_memory();
 }
 
-enum exit_status pulled_job_read(struct pulled_job *pulled, gf_client *client, const char *name,
-                                 const char *part_text, const char *subtree)
+enum exit_status pulled_job_read(struct pulled_job *pulled, const struct command_line *line,
+                                 gf_client *client)
 {
+    const char *name = line->operands[0], *part_text = command_line_text(line, "part");
+    const char *subtree = command_line_text(line, "subtree");
     struct named_part named;
     gf_error error;
     if (part_text != NULL && !named_part_read(&named, part_text))
@@ -150,9 +153,11 @@ enum exit_status pulled_job_read(struct pulled_job *pulled, gf_client *client, c
     const gf_part *part = part_text != NULL ? &named.part : NULL;
     const gf_code code =
         gf_job_describe(client, name, part, GF_DEFAULT_TIMEOUT, &pulled->job, &error);
+    if (code == GF_NOT_FOUND && part == NULL && job_has_named_parts(line, name))
+        return refuse_parts(name);
     enum exit_status status = print_call(code, &error, NULL, "export job", name);
     if (status == STATUS_DONE && part == NULL)
-        status = check_has_no_parts(client, pulled->job);
+        status = check_has_no_parts(line, client, pulled->job);
     if (status == STATUS_DONE)
         status = check_has_values(pulled->job);
     if (status == STATUS_DONE)

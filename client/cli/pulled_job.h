@@ -1,7 +1,7 @@
 /* The weights, or else the newest sums, of a job that is not elastic, in the form of an export. */
 #pragma once
 
-#include "output.h"
+#include "command.h"
 #include "storage/checkpoint_file.h"
 
 #define SETTINGS_KEY "job"  /* metadata: job_settings_json() */
@@ -20,9 +20,9 @@ struct pulled_job {
     char *settings;
 };
 
-/* Prints its error. part: "NAME" or "NAME:NUMBER", borrowed until pulled_job_free(); NULL: the job
- * must have no parts. subtree: NULL for all nodes. Call pulled_job_free() after each result. */
-enum exit_status pulled_job_read(struct pulled_job *pulled, gf_client *client, const char *name,
-                                 const char *part, const char *subtree);
+/* Prints its error. line: of `gradfoldctl export`, borrowed until pulled_job_free(). Without --part,
+ * the job must have no parts. Call pulled_job_free() after each result. */
+enum exit_status pulled_job_read(struct pulled_job *pulled, const struct command_line *line,
+                                 gf_client *client);
 
 void pulled_job_free(struct pulled_job *pulled);

@@ -67,36 +67,6 @@ static json_t *read_server(struct http_client *http)
 
 /* -- Jobs -- */
 
-/* The main part of a job has the lowest rank: it is not internal, and has the lowest number. */
-static long long job_rank(const json_t *job)
-{
-    return (uint32_t)member_integer(job, "number") +
-           (json_is_true(json_object_get(job, "internal")) ? 1LL << 32 : 0);
-}
-
-/* The coordinator of an elastic job is the server that has done most steps. In a tie, it is the one
- * with live workers, or else with the newest checkpoint. After a failover, it has no checkpoint. */
-static bool job_is_better(const json_t *job, const json_t *known)
-{
-    static const char *const keys[] = {"step", "live_workers", "checkpoint_step"};
-    for (size_t i = 0; i < sizeof keys / sizeof *keys; i++) {
-        const json_t *a = json_object_get(job, keys[i]), *b = json_object_get(known, keys[i]);
-        if ((a == NULL) != (b == NULL) || json_integer_value(a) != json_integer_value(b))
-            return b == NULL || (a != NULL && json_integer_value(a) > json_integer_value(b));
-    }
-    return job_rank(job) < job_rank(known);
-}
-
-void job_add(json_t *found, json_t *job, bool parts)
-{
-    char key[600];
-    snprintf(key, sizeof key, "%s/%s", member_text(job, "name"),
-             parts ? member_text(job, "part") : "");
-    const json_t *known = json_object_get(found, key);
-    if (known == NULL || job_is_better(job, known))
-        json_object_set(found, key, job);
-}
-
 /* Appends the jobs or parts of a server to `entries`, and adds its tombstones to the set `deleted`.
  * answer: of /v1/jobs. */
 static void find_jobs(json_t *entries, json_t *deleted, const json_t *answer, size_t server,
@@ -118,8 +88,7 @@ static void find_jobs(json_t *entries, json_t *deleted, const json_t *answer, si
     }
 }
 
-/* part NULL: the main part. Returns NULL if this or an earlier request to the server has failed. */
-static json_t *ask_for_job(struct http_client *server, const char *job, const char *part)
+json_t *ask_for_job(struct http_client *server, const char *job, const char *part)
 {
     char path[2048];
     char *name = curl_easy_escape(server->curl, job, 0);
@@ -133,16 +102,51 @@ static json_t *ask_for_job(struct http_client *server, const char *job, const ch
     return may_ask ? http_get_json(server, path) : NULL;
 }
 
-/* entry: of find_jobs() */
-static void read_job(struct snapshot *snapshot, struct http_clients *http, const json_t *entry)
+/* Returns NULL if the server does not have the part, or has failed. entry: of find_jobs(). */
+static json_t *read_part(struct http_client *server, const json_t *entry)
 {
-    struct http_client *server = &http->one[member_integer(entry, "server")];
     json_t *job = ask_for_job(server, member_text(entry, "name"),
                               json_string_value(json_object_get(entry, "part")));
-    if (job != NULL)
-        json_array_append_new(snapshot->jobs, job);
-    else if (server->not_found) /* deleted meanwhile */
+    if (job == NULL && server->not_found) /* deleted meanwhile, or a lost share */
         server->error[0] = '\0';
+    return job;
+}
+
+/* Asks each of the user's servers for its share, and notes those that show none. */
+static json_t *read_shares(struct http_clients *http, const json_t *entry)
+{
+    json_auto_t *found = json_object();
+    json_auto_t *absent = json_array();
+    for (struct http_client *server = http->one; server < http->one + http->n; server++) {
+        if (server->is_member)
+            continue;
+        json_auto_t *share = read_part(server, entry);
+        if (is_spread_job(share))
+            job_add(found, share, false);
+        else
+            json_array_append_new(absent, json_pack("{s:s, s:b}", "address", server->address,
+                                                    "answers", server->error[0] == '\0'));
+    }
+    json_t *job = json_object_iter_value(json_object_iter(found));
+    if (job_unseen_shares(job) > 0)
+        json_object_set(json_object_get(job, "spread"), "servers_without_share", absent);
+    return json_incref(job);
+}
+
+/* entry: of job_add() */
+static void read_job(struct snapshot *snapshot, struct http_clients *http, const json_t *entry)
+{
+    json_t *waiting = json_object_get(entry, "waiting_parts"); /* those of all servers */
+    json_t *job = is_spread_job(entry)
+                      ? read_shares(http, entry)
+                      : read_part(&http->one[member_integer(entry, "server")], entry);
+    if (job == NULL)
+        return;
+    if (snapshot->parts) /* each part describes itself */
+        json_object_del(job, "waiting_parts");
+    else if (waiting != NULL)
+        json_object_set(job, "waiting_parts", waiting);
+    json_array_append_new(snapshot->jobs, job);
 }
 
 /* -- All servers -- */
@@ -276,12 +280,6 @@ void snapshot_free(struct snapshot *snapshot)
 }
 
 /* -- Rates -- */
-
-const json_t *job_open_round(const json_t *job)
-{
-    const json_t *rounds = json_object_get(job, "rounds");
-    return json_array_get(rounds, json_array_size(rounds) - 1);
-}
 
 static json_t *job_rates(const struct snapshot *before, const struct snapshot *now, double s)
 {

@@ -2,6 +2,7 @@
 #pragma once
 
 #include "http_client.h"
+#include "joined_job.h"
 
 struct snapshot {
     double at_s;     /* time of the snapshot, by clock_seconds() */
@@ -26,11 +27,9 @@ bool snapshot_take(struct snapshot *snapshot, struct http_clients *http,
                    const struct snapshot_choice *choice);
 void snapshot_free(struct snapshot *snapshot);
 
-/* Adds a server's answer about a job to the object `found`. parts false: of the answers of several
- * servers about one job, only that about its main part stays. */
-void job_add(json_t *found, json_t *job, bool parts);
-
-const json_t *job_open_round(const json_t *job);
+/* Asks one server for /v1/jobs/NAME?nodes=0. part NULL: its main part. Returns NULL if this or an
+ * earlier request to the server has failed. */
+json_t *ask_for_job(struct http_client *server, const char *job, const char *part);
 
 /* The value of a metric, without "gradfoldd_" in its name; 0 if the server has no such metric. */
 double server_metric(const json_t *server, const char *name);

@@ -81,12 +81,67 @@ static void print_missing(FILE *out, const json_t *round)
     fputc('\n', out);
 }
 
+static void print_waiting_parts(FILE *out, const json_t *job)
+{
+    size_t i;
+    json_t *part;
+    json_array_foreach(json_object_get(job, "waiting_parts"), i, part)
+    {
+        fprintf(out, "%s: part %s:%lld waits in round %lld with %lld/%lld final workers; missing: ",
+                member_text(job, "name"), member_text(part, "part"), member_integer(part, "number"),
+                member_integer(part, "round"), member_integer(part, "final"),
+                member_integer(part, "world_size"));
+        const json_t *missing = json_object_get(part, "missing_workers");
+        const long long named = member_integer(part, "final") + (long long)json_array_size(missing);
+        print_ranges(out, missing);
+        fputs(named < member_integer(part, "world_size") ? ",...\n" : "\n", out);
+    }
+}
+
+static void print_shares(FILE *out, const json_t *job)
+{
+    const char *name = member_text(job, "name");
+    const json_t *spread = json_object_get(job, "spread");
+    const json_t *shares = json_object_get(spread, "shares");
+    const json_t *absent = json_object_get(spread, "servers_without_share");
+    const long long servers = member_integer(spread, "servers");
+    if (job_unseen_shares(job) <= 0) {
+        fprintf(out, "%s: is spread over %lld server%s\n", name, servers,
+                text_plural((uint64_t)servers));
+        return;
+    }
+    fprintf(out, "%s: is a spread job, and this is only share%s ", name,
+            text_plural(json_array_size(shares)));
+    print_ranges(out, shares);
+    fprintf(out, " of %lld", servers);
+    if ((long long)json_array_size(absent) < job_unseen_shares(job)) {
+        fputs(". To see the whole job, give --server all its servers\n", out);
+        return;
+    }
+    fputc('\n', out);
+    size_t i;
+    json_t *server;
+    json_array_foreach(absent, i, server)
+    {
+        fprintf(out, "%s: %s %s\n", name, member_text(server, "address"),
+                json_is_true(json_object_get(server, "answers"))
+                    ? "HAS NO SHARE. If it is one of the job's servers, restore its state "
+                      "directory, or delete the job"
+                    : "DOES NOT ANSWER, and the job needs each of its servers");
+    }
+}
+
 /* Prints the state of a job. If the open round has pushes, prints which workers it waits for. */
 static void print_state(FILE *out, const json_t *job, const json_t *open)
 {
     const char *state = member_text(job, "state");
+    const json_t *waiting = json_array_get(json_object_get(job, "waiting_parts"), 0);
     if (strcmp(state, "finished") == 0)
         fprintf(out, "finished %s ago\n", member_ms(job, "state_ms").text);
+    else if (job_unseen_shares(job) > 0 && member_integer(open, "pushes") == 0)
+        fprintf(out, "unknown\n");
+    else if (waiting != NULL && member_integer(open, "pushes") == 0)
+        fprintf(out, "in part %s\n", member_text(waiting, "part"));
     else if (strcmp(state, "idle") == 0)
         fprintf(out, "no push yet\n");
     else if (strcmp(state, "no workers") == 0)
@@ -157,15 +212,19 @@ static void print_plain_jobs(FILE *out, const struct snapshot *snapshot, const j
         /* Until the workers have found each other, a job has only internal parts. */
         const bool is_starting = !snapshot->parts && json_is_true(json_object_get(job, "internal"));
         const json_t *open = job_open_round(job);
+        const json_t *spread = json_object_get(job, "spread");
         const json_t *rate =
             json_object_get(json_object_get(rates, "jobs"), member_text(job, "name"));
-        fprintf(out, "%-*s  %7lld  %9s  %9s  %8lld  %13s  %12s  ", width,
-                job_label(snapshot, job, label),
-                member_integer(json_object_get(job, "spec"), "node_count"),
-                text_bytes((uint64_t)member_integer(job, "gradient_bytes")).text,
-                text_bytes((uint64_t)member_integer(job, "job_memory_bytes")).text,
-                member_integer(open, "round"), is_starting ? "-" : final_text(job, open).text,
-                member_ms(open, "age_ms").text);
+        fprintf(
+            out, "%-*s  %7lld  %9s  %9s  %8lld  %13s  %12s  ", width,
+            job_label(snapshot, job, label),
+            spread != NULL ? member_integer(spread, "nodes")
+                           : member_integer(json_object_get(job, "spec"), "node_count"),
+            text_bytes((uint64_t)member_integer(spread != NULL ? spread : job, "gradient_bytes"))
+                .text,
+            text_bytes((uint64_t)member_integer(job, "job_memory_bytes")).text,
+            member_integer(open, "round"), is_starting ? "-" : final_text(job, open).text,
+            member_ms(open, "age_ms").text);
         if (rate != NULL)
             fprintf(out, "%8.1f  ", json_number_value(rate));
         else if (rates != NULL)
@@ -179,6 +238,9 @@ static void print_plain_jobs(FILE *out, const struct snapshot *snapshot, const j
     {
         if (json_object_get(job, "weights_bytes") != NULL)
             print_held_weights(out, job, job_label(snapshot, job, label));
+        if (is_spread_job(job))
+            print_shares(out, job);
+        print_waiting_parts(out, job);
     }
 }
 

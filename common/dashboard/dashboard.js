@@ -97,6 +97,9 @@ function sentence(job, missing) {
     return ["waits for workers to join", ""];
   if (job.elastic && job.state === "waiting") // any worker may compute what is missing
     return ["no progress", `for ${time}`];
+  const other = job.waiting_parts?.[0];
+  if (other && ["idle", "no workers"].includes(job.state))
+    return [`part ${other.part} waits for ${workersText(other.missing_workers)}`, ""];
   switch (job.state) {
   case "waiting": return [`waits for ${missing ? workersText(missing) : "workers"}`, `for ${time}`];
   case "no workers": return ["no workers", `for ${time}`];
@@ -106,6 +109,16 @@ function sentence(job, missing) {
   case "idle": return ["no push yet", ""];
   default: return [job.state, ""];
   }
+}
+
+/* Says how much of a spread job the page shows. Returns "" for any other job. */
+function spreadText({spread}) {
+  if (!spread)
+    return "";
+  const {shares, servers} = spread;
+  if (shares.length < servers)
+    return `only ${shares.length === 1 ? "share" : "shares"} ${shares.join(", ")} of ${servers}`;
+  return `spread over ${servers} ${servers === 1 ? "server" : "servers"}`;
 }
 
 /* Returns a sentence for each problem of an elastic job. */
@@ -320,7 +333,8 @@ class JobView {
       news = await get(`v1/jobs/${encodeURIComponent(this.name)}/rounds?after=${this.last}`);
       this.drawEvents(this.take(news));
     } while (news.more);
-    setText(part(this.view, "notice"), job?.notice ?? "");
+    setText(part(this.view, "notice"), job?.spread
+      ? `${spreadText(job)}; the charts show share ${job.number}` : job?.notice ?? "");
     setText(part(this.view, "problems"), job?.elastic ? problemsOf(job).join("\n") : "");
     part(this.view, "rest").hidden = job?.state === "shard" ||
       ((!job || (job.internal && !job.elastic)) && this.rounds.length === 0);
@@ -640,7 +654,8 @@ class JobsView {
       if (link.hash !== `#${job.name}`)
         link.href = `#${job.name}`;
       setText(title, job.name);
-      setText(state, sentence(job, job.missing_workers).join(" "));
+      const doing = sentence(job, job.missing_workers).join(" ");
+      setText(state, job.spread ? `${doing} · ${spreadText(job)}` : doing);
       setText(total, job.elastic ? stepText(job) : roundsText(job.open_round));
     });
   }

@@ -20,6 +20,10 @@
 #include "core/requests/kv.h"
 #include "core/rounds/weights.h"
 
+enum {
+    WAITING_PARTS_SHOWN = 16
+};
+
 /* Clients publish warnings for the operator under the key "notice" of the part "keys". */
 static void write_notice(struct text *out, const struct job *job)
 {
@@ -36,6 +40,56 @@ static void write_weights(struct text *out, const struct part *part)
         text_number(out, "version", weights_version(part));
     if (part->overflowed != NULL)
         text_number(out, "overflowed_node", (uint64_t)(part->overflowed - part->tape.nodes));
+}
+
+static void write_workers(struct text *out, const char *key, const struct round *round,
+                          uint32_t most, bool is(const struct round *, uint32_t))
+{
+    text_key(out, key);
+    text_add(out, "[");
+    workers_write(out, round, most, is);
+    text_add(out, "]");
+}
+
+/* The first nodes of a share describe the model, and those with `expected` have sums. */
+static void write_spread(struct text *out, const struct part *part)
+{
+    const struct round *open = part->deleted ? NULL : round_open(part);
+    uint64_t bytes = 0;
+    for (size_t i = 0; i < part->spread.model_nodes && i < part->tape.size; i++)
+        bytes += part->tape.nodes[i].expected > 0 ? part->tape.nodes[i].bytes : 0;
+    text_format(out, ",\"spread\":{\"shares\":[%u]", part->number);
+    text_number(out, "servers", part->spread.servers);
+    text_number(out, "nodes", part->spread.model_nodes);
+    text_number(out, "gradient_bytes", bytes);
+    if (open != NULL) {
+        text_number(out, "round", open->number);
+        text_bool(out, "has_pushes", open->pushes > 0);
+        text_number(out, "final", open->n_final);
+    }
+    text_add(out, "}");
+}
+
+/* The named parts whose open round has pushes, so that the main part cannot hide them. */
+static void write_waiting_parts(struct text *out, const struct job *job)
+{
+    size_t n = 0;
+    for (const struct part *part = job_next_part(job, NULL);
+         part != NULL && n < WAITING_PARTS_SHOWN; part = job_next_part(job, part)) {
+        const struct round *open = round_open(part);
+        if (part->name[0] == '\0' || part->internal || part->is_elastic || open->pushes == 0)
+            continue;
+        text_add(out, n++ == 0 ? ",\"waiting_parts\":[{\"part\":" : ",{\"part\":");
+        text_json(out, part->name);
+        text_number(out, "number", part->number);
+        text_number(out, "round", open->number);
+        text_number(out, "final", open->n_final);
+        text_number(out, "world_size", part->rules.world_size);
+        write_workers(out, "missing_workers", open, MISSING_SHOWN, round_worker_missing);
+        text_add(out, "}");
+    }
+    if (n > 0)
+        text_add(out, "]");
 }
 
 /* Writes the fields that the list of jobs and the description of one job share. */
@@ -59,19 +113,14 @@ static void write_part(struct text *out, const struct core *core, const struct p
         elastic_write_summary(out, part, now_ms);
     if (part->rules.holds_weights)
         write_weights(out, part);
+    if (part_is_share(part))
+        write_spread(out, part);
+    if (!part->deleted && part->job->ended_ms == 0 && part == job_main_part(part->job))
+        write_waiting_parts(out, part->job);
     if (!part->restored)
         return;
     text_number(out, "restored_round", part->restored_round);
     text_number(out, "restored_pushes", part->restored_pushes);
-}
-
-static void write_workers(struct text *out, const char *key, const struct round *round,
-                          uint32_t most, bool is(const struct round *, uint32_t))
-{
-    text_key(out, key);
-    text_add(out, "[");
-    workers_write(out, round, most, is);
-    text_add(out, "]");
 }
 
 static void write_summary(struct text *out, const struct core *core, const struct part *part,

@@ -132,6 +132,17 @@ class Dashboard(unittest.TestCase):
         self.browser.open("about:blank")
         self.browser.log("browser")
 
+    def test_a_share_is_not_shown_as_the_whole_job(self):
+        with Server() as other:
+            pool = "{},{}:{}".format(self.address, *other.address)
+            with gradfold.connect(pool) as client:
+                client.create_job("wide", {"weight": np.zeros(4, np.float32)}, 2, spread=True)
+                [share] = json.loads(self.server.http("/v1/jobs/wide"))["spread"]["shares"]
+                self.open("", f"only share {share} of 2")
+                self.open("wide", f"only share {share} of 2; the charts show share {share}")
+                self.leave()
+                client.delete_job("wide")
+
     def print_result(self, name, value):
         print(f"result: dashboard, {name}: {value}", flush=True)
 

@@ -1,0 +1,60 @@
+#include "job_parts.h"
+
+#include "snapshot.h"
+
+enum exit_status job_parts_read(const struct command_line *line, const char *verb, const char *job,
+                                json_t **parts)
+{
+    static struct http_clients http;
+    const struct snapshot_choice choice = {.job = job, .parts = true, .jobs_max = SIZE_MAX};
+    struct snapshot snapshot = {.servers = NULL};
+    enum exit_status status = http_clients_open(&http, line);
+    if (status == STATUS_DONE) {
+        const bool is_found = snapshot_take(&snapshot, &http, &choice);
+        status = http_print_errors(&http);
+        if (is_found && status != STATUS_DONE)
+            print_failure(status,
+                          "cannot %s '%s': a server that does not answer may have a part of it. If "
+                          "the job has no parts, give --server only the job's server",
+                          verb, job);
+    }
+    *parts = json_incref(snapshot.jobs);
+    snapshot_free(&snapshot);
+    http_clients_close(&http);
+    return status;
+}
+
+bool job_has_named_parts(const struct command_line *line, const char *job)
+{
+    static struct http_clients http;
+    bool has_named = false;
+    const size_t n = http_clients_open(&http, line) == STATUS_DONE ? http.n : 0;
+    for (size_t i = 0; i < n && !has_named; i++) {
+        json_auto_t *answer = ask_for_job(&http.one[i], job, NULL);
+        has_named = json_string_length(json_object_get(answer, "part")) > 0 &&
+                    !json_is_true(json_object_get(answer, "internal"));
+    }
+    http_clients_close(&http);
+    return has_named;
+}
+
+struct share_count job_count_shares(const struct command_line *line, const char *job)
+{
+    static struct http_clients http;
+    json_auto_t *found = json_object();
+    struct share_count count = {0};
+    if (http_clients_open(&http, line) == STATUS_DONE)
+        count.listed = (long long)http.n;
+    for (long long i = 0; i < count.listed; i++) {
+        json_auto_t *answer = ask_for_job(&http.one[i], job, NULL);
+        if (is_spread_job(answer))
+            job_add(found, answer, false);
+        else if (answer != NULL && json_object_size(found) == 0)
+            break; /* the job is not spread, so it need not wait for the other servers */
+    }
+    http_clients_close(&http);
+    const json_t *joined = json_object_iter_value(json_object_iter(found));
+    count.all = member_integer(json_object_get(joined, "spread"), "servers");
+    count.found = count.all - job_unseen_shares(joined);
+    return count;
+}
