@@ -47,6 +47,7 @@ nav:
   - Guides:
       - push-pull.md
       - weights.md
+      - spread.md
       - elastic.md
       - pytorch.md
       - recipes.md

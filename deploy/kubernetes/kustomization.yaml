@@ -18,12 +18,12 @@ kind: Kustomization
 resources:
   - servers.yaml
   # - monitor.yaml # if the cluster has the Prometheus operator
+# components: [pool] # several servers: pool/kustomization.yaml has their number
 images:
   - {name: gradfoldd, newName: gradfoldd, newTag: 0.18.0}
 configMapGenerator:
   - name: gradfold-workers
     literals:
-      # for N replicas in servers.yaml: gradfold-{0..N-1}.gradfold:7433
       - GRADFOLD_SERVER=gradfold-0.gradfold:7433
   - name: gradfold-certificate
     files: [secrets/server.crt]

@@ -5,7 +5,7 @@ metadata:
   labels: {app: gradfold}
 spec:
   # The workers of elastic.yaml follow a change at any time. Other jobs and gradfoldctl use the list
-  # GRADFOLD_SERVER in kustomization.yaml, so change that, too, between such jobs.
+  # GRADFOLD_SERVER in kustomization.yaml. The component "pool" sets both from one number.
   replicas: 1
   serviceName: gradfold
   podManagementPolicy: Parallel

@@ -167,6 +167,7 @@ def images(engine):
             copy = f"{docker} save {BASE_IMAGE} | {docker} exec -i {builder.name} docker load"
             run("bash", "-c", copy)
             builder.sh(f"{COMPOSE} build && docker compose -f deploy/compose.yaml build")
+            builder.sh("SERVERS=1 docker compose -f deploy/pool/compose.yaml build")
             builder.sh("docker build -f deploy/Dockerfile --target c-dev -t gradfold-c-dev .")
             builder.sh("docker build -f deploy/Dockerfile --target worker -t gradfold-worker .")
             builder.sh("docker image prune --force")
@@ -333,6 +334,22 @@ def test_compose_with_workers_in_c_resumes_after_the_loss_of_all_containers(new_
     log = host.sh(pasted("docs/deploy.md", "--scale worker=5").replace("--build", ""))
     assert weights_in(log) == 6 * weights_in(undisturbed) != [], log
     assert "of 3 servers" in log and "step 40:" in log and "step 20:" not in log, log
+
+
+def test_a_spread_job_runs_on_the_pool_and_outlives_its_containers(new_host):
+    host = new_host()
+    compose = "SERVERS=3 docker compose -f deploy/pool/compose.yaml"
+    program = shlex.quote(pasted("docs/spread.md", "# spread.py", "python"))
+    start = pasted("docs/spread.md", "--wait server").replace("docker compose build\n", "")
+    train = pasted("docs/spread.md", "spread.py 0 &")
+    log = host.sh(f"echo {program} >spread.py\n{start}{train}")
+    assert log.count("mean weight 3.000") == 2 and "wide: is spread over 3 servers" in log, log
+
+    export = f"{compose} run --rm -T worker sh -c 'gradfoldctl export -qf wide sums && cksum sums'"
+    before = host.sh(f"{export} 2>/dev/null")
+    host.sh(f"{compose} down\n{start}")
+    assert host.sh(f"{export} 2>/dev/null") == before != ""
+    assert host.sh(f"{compose} exec server ls /var/lib/gradfold").split() == ["1", "2", "3"]
 
 
 def test_a_program_of_the_user_trains_in_containers_and_its_model_is_exported(new_host):

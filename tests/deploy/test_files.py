@@ -3,6 +3,7 @@
 import importlib.util
 import json
 import os
+import pathlib
 import re
 import shutil
 import subprocess
@@ -329,6 +330,32 @@ class Kubernetes(unittest.TestCase):
         workers = {"matchLabels": {"job-name": job["metadata"]["name"]}}
         self.assertEqual(policy["spec"]["podSelector"], workers)
         self.assertEqual(policy["spec"]["ingress"], [{"from": [{"podSelector": workers}]}])
+
+    @unittest.skipUnless(shutil.which("kubectl"), "kubectl is not installed")
+    def test_one_number_gives_the_pods_of_a_pool_and_their_list(self):
+        import yaml
+
+        for count in (1, 4, 12):
+            with tempfile.TemporaryDirectory() as folder:
+                top = pathlib.Path(
+                    shutil.copytree(os.path.join(DEPLOY, "kubernetes"), folder + "/k")
+                )
+                (top / "secrets").mkdir(exist_ok=True)
+                for name in re.findall(r"secrets/[\w.]+", (top / "kustomization.yaml").read_text()):
+                    (top / name).touch()
+                for name, old, new in (
+                    ("kustomization.yaml", "# components:", "components:"),
+                    ("pool/kustomization.yaml", "count: 4", f"count: {count}"),
+                ):
+                    (top / name).write_text((top / name).read_text().replace(old, new))
+                built = yaml.safe_load_all(run("kubectl", "kustomize", top).stdout)
+            objects = {(one["kind"], one["metadata"]["name"]): one for one in built}
+            spec = objects["StatefulSet", "gradfold"]["spec"]
+            first = spec["ordinals"]["start"]
+            pods = [f"gradfold-{first + i}.{spec['serviceName']}:7433" for i in range(count)]
+            servers = objects["ConfigMap", "gradfold-workers"]["data"]["GRADFOLD_SERVER"]
+            self.assertEqual(spec["replicas"], count)
+            self.assertEqual(run("bash", "-c", f"echo {servers}").stdout.split(), pods)
 
     def test_the_image_has_the_version_of_the_server(self):
         image = self.objects("kustomization.yaml")[0]["images"][0]

@@ -125,6 +125,29 @@ def test_the_c_program_is_built_and_adds(tmp_path, name, commands, result):
     assert said.count(result) in ((4, 5) if name == "worker" else (4,)), said
 
 
+def test_the_workers_of_a_spread_job_continue_after_a_kill(tmp_path):
+    (tmp_path / "spread.py").write_text(pasted("docs/spread.md", "# spread.py", "python"))
+    said = run_script(
+        tmp_path,
+        """
+        unset GRADFOLDD_LOCAL
+        for i in 1 2 3; do
+            gradfoldd --listen 127.0.0.1:750$i --admin off --state-dir state$i --port-file ports$i &
+            await test -e ports$i
+        done
+        export GRADFOLD_SERVER='127.0.0.1:750{1..3}'
+        has() { gradfoldctl status --json | grep -qF "$1"; }
+        python3 spread.py 0 &
+        killed=$!
+        await has '"final_workers":[0]'
+        kill -9 $killed
+        python3 spread.py 0 &
+        python3 spread.py 1
+        wait $!""",
+    )
+    assert said.count("mean weight 3.000") == 2, said
+
+
 def test_elastic_numpy_workers_fit_a_line_and_a_late_one_gets_it(tmp_path):
     (tmp_path / "line.py").write_text(pasted("docs/elastic.md", "# line.py", "python"))
     commands = pasted("docs/elastic.md", "python3 line.py")
