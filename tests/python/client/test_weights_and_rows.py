@@ -278,6 +278,13 @@ def test_a_pull_of_wrong_rows_says_what_to_change(client, job, rows, into, error
         client.pull(job, into=into, rows=rows)
 
 
+@pytest.mark.parametrize("ids", [[3, 10], [[-1]], np.int64(10)])
+def test_a_bad_id_in_the_pull_of_a_push_pull_leaves_the_push_out(client, job, ids):
+    with pytest.raises(gradfold.InvalidArgument, match="the table has 10 rows"):
+        client.push_pull(job, None, 0, None, {"bias": BIAS}, rows={"table": ids})
+    assert client.describe(job).version == 0
+
+
 def test_a_pull_takes_500000_ids(client, job):
     ids = np.arange(500_000) % 10
     same(client.pull(job, rows={"table": ids})["table"], TABLE[ids])

@@ -130,3 +130,15 @@ def asked(job: Job, rows: Tree) -> dict[int, Ids]:
             raise ValueError(f"{what} twice: give either its name or its id")
         ids_of_node[node_id] = _checked_ids(ids, what)
     return ids_of_node
+
+
+def check_range(job: Job, ids_of_node: dict[int, Ids]) -> None:
+    """For the pull of a push_pull(), which the server would refuse after counting the push."""
+    for node_id, ids in ids_of_node.items():
+        table = job.nodes[node_id]
+        if ids.size > 0 and ids.view(np.uint64).max() >= table.shape[0]:
+            wrong = ids[(ids < 0) | (ids >= table.shape[0])][0]
+            raise errors.InvalidArgument(
+                f"cannot pull row {wrong} of {table.name or node_id!r}: the table has "
+                f"{table.shape[0]} rows. Nothing was pushed"
+            )
