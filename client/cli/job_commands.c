@@ -431,7 +431,8 @@ static enum exit_status delete_job_and_files(const struct command_line *line, gf
         return STATUS_DONE;
     if (code != GF_NOT_FOUND || !is_known)
         status = print_call(code, &error, NULL, "delete job", job);
-    if (status == STATUS_DONE && shares.found < shares.all)
+    /* The servers accept a shorter list only if a DNS name in it stands for several of them. */
+    if (status == STATUS_DONE && shares.found < shares.all && shares.listed >= shares.all)
         print_failure(STATUS_DONE,
                       "only %lld of the %lld shares of job '%s' were on these servers, and are "
                       "deleted. The others are lost, or remain on servers outside this list",
@@ -471,13 +472,7 @@ static enum exit_status delete_job(const struct command_line *line, const char *
         connect_to(command_line_text(line, "server"), job, line, &client);
     const struct share_count shares =
         client != NULL ? job_count_shares(line, job) : (struct share_count){0};
-    const enum exit_status deleted =
-        shares.all > shares.listed
-            ? print_failure(STATUS_FAILED,
-                            "cannot delete job '%s': it is spread over %lld servers, and this list "
-                            "has %lld. Give --server all its servers, even those that are down",
-                            job, shares.all, shares.listed)
-            : delete_job_and_files(line, client, job, false, shares);
+    const enum exit_status deleted = delete_job_and_files(line, client, job, false, shares);
     gf_close(client);
     return connected != STATUS_DONE ? connected : deleted;
 }

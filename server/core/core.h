@@ -345,6 +345,7 @@ struct event {
             const char *job;
             const char *part;   /* NULL: DESCRIBE_JOB the main part, DELETE_JOB all parts */
             const char *prefix; /* READ: the beginning of the keys */
+            uint32_t n_servers; /* DELETE_JOB: the servers that get the request; 0 means 1 */
             bool when_needed;   /* DELETE_JOB: delete only when other jobs need the job's memory */
             bool abandons;      /* DELETE_JOB: only an elastic job in its first steps */
             bool without_blobs; /* LOAD */

@@ -504,6 +504,7 @@ enum code decode_request(struct arena *arena, const Gradfold__V1__Request *messa
         event->part = message->delete_job->part;
         event->when_needed = message->delete_job->when_needed;
         event->abandons = message->delete_job->abandon;
+        event->n_servers = message->delete_job->servers;
         return CODE_OK;
     case GRADFOLD__V1__REQUEST__OP_PUSH:
         event->kind = EVENT_PUSH;

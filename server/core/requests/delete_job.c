@@ -1,6 +1,8 @@
 /* Cancels pending requests when a part is deleted, a connection closes, or the server stops. */
 #include "core/requests/delete_job.h"
 
+#include <inttypes.h>
+
 #include "core/elastic/checkpoint.h"
 #include "core/elastic/elastic_job.h"
 #include "core/elastic/tombstones.h"
@@ -116,6 +118,25 @@ static bool is_unused_share(const struct part *part)
     return part_is_share(part) && open->number == 0 && open->pushes == 0;
 }
 
+/* The other shares would be useless, and would keep their memory and the job's name. */
+static enum code check_reaches_all_shares(const struct part *part, const struct event *event,
+                                          struct error *error)
+{
+    if (part->spread.servers <= most(event->n_servers, 1))
+        return CODE_OK;
+    if (event->part != NULL)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "job '%.200s' is spread, and has no parts. Delete the job by its name",
+                         event->job);
+    if (event->n_servers == 0)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "job '%.200s' is spread. Use a client newer than 0.18.0", event->job);
+    return error_set(error, CODE_INVALID_ARGUMENT,
+                     "job '%.200s' is spread over %" PRIu32 " servers, and this list has %" PRIu32
+                     ". List all its servers, even those that are down",
+                     event->job, part->spread.servers, event->n_servers);
+}
+
 void remove_job_request(struct core *core, const struct event *event, struct update *update,
                         struct reply *reply)
 {
@@ -130,6 +151,8 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
         remove_part_in_use(core, update, named, "another server has refused its share");
         return;
     }
+    if (!event->abandons && check_reaches_all_shares(named, event, &reply->error) != CODE_OK)
+        return;
     if (named->rules.holds_weights && event->peer->is_no_admin && !event->when_needed) {
         error_set(&reply->error, CODE_PERMISSION_DENIED,
                   "cannot delete weights of job '%.200s': that needs an admin's token", event->job);

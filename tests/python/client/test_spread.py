@@ -354,6 +354,21 @@ def test_another_list_is_refused_and_gets_no_share(servers, job, order):
     assert job.name not in jobs_on(servers[3:])
 
 
+def test_some_shares_cannot_be_deleted_or_ended_without_the_others(servers, pool, job):
+    pool.push(job, 0, 0, 0, model(1), final=True)
+    for some in servers[:1], servers[1:3]:
+        with gradfold.connect(list_of(some)) as other:
+            for call in other.delete_job, other.end_job:
+                with pytest.raises(gradfold.InvalidArgument, match=f"this list has {len(some)}"):
+                    call(job.name)
+    with pytest.raises(gradfold.InvalidArgument, match="by its name"):
+        pool.delete_job(job.part)
+    assert values(pool.push_pull(job, 0, 1, 0, model(2))[1]) == [3]
+    pool.end_job(job.name)
+    pool.delete_job(job)
+    assert job.name not in jobs_on(servers)
+
+
 @pytest.mark.parametrize(
     ("words", "options"),
     [
