@@ -70,6 +70,17 @@ static enum code check_counts(const struct core *core, const struct job *job, st
     return CODE_OK;
 }
 
+/* A spread job has a share on each server, so each server can tell. job: NULL is allowed. */
+static enum code check_share_is_alone(const struct job *job, const struct part *part,
+                                      struct error *error)
+{
+    if (job != NULL && (part_is_share(part) || part_is_share(job_main_part(job))))
+        return error_set(error, CODE_ALREADY_EXISTS,
+                         "the job exists, and a spread job cannot have parts. Choose a different "
+                         "name");
+    return CODE_OK;
+}
+
 static bool exceeds_one_push(const struct core *core, const struct part *part, uint64_t bytes)
 {
     return !part->is_elastic && core->config.max_body_bytes > 0 &&
@@ -96,6 +107,8 @@ static enum code create_part(struct core *core, const struct event *event, const
     struct error *error = &reply->error;
     struct part *part = event->draft->part;
     if (elastic_job_admit_part(job, part, error) != CODE_OK)
+        return error->code;
+    if (check_share_is_alone(job, part, error) != CODE_OK)
         return error->code;
     if (check_counts(core, job, reply) != CODE_OK)
         return error->code;

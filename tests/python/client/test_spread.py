@@ -390,6 +390,17 @@ def test_a_plain_job_is_not_taken_for_a_share(servers, pool, name):
     assert sum(name in jobs_on([one]) for one in servers) == 1
 
 
+@pytest.mark.parametrize("number", range(3))
+def test_a_job_cannot_have_both_shares_and_parts(servers, pool, job, number):
+    with pytest.raises(gradfold.AlreadyExists, match="cannot have parts"):
+        pool.create_job(gradfold.Part(job.name, "more", number), model(0), 2)
+    pool.delete_job(job)
+    pool.create_job(gradfold.Part(job.name, "more", number), model(0), 2)
+    with pytest.raises(gradfold.AlreadyExists, match="cannot have parts"):
+        pool.create_job(job.name, model(0), 2, spread=True)
+    assert sum(job.name in jobs_on([one]) for one in servers) == 1
+
+
 def test_a_server_without_room_leaves_no_share_on_the_others(servers, name):
     nodes = {"w": np.zeros(4 * MIB, np.float32)}
     with Server("--memory", "16MiB") as small:
