@@ -9,6 +9,7 @@
 #include "lib/all_addresses.h"
 #include "lib/call.h"
 #include "lib/spec.h"
+#include "lib/spread_op.h"
 #include "link/report.h"
 
 enum {
@@ -478,7 +479,9 @@ gf_code shares_close_round(gf_client *client, struct spread_job *job, uint64_t r
     close.job = job->name;
     close.part = (char *)(uintptr_t)spread_part(0).name;
     SET(&close, round, round);
-    gf_code code = check_has_begun(&shares, round, error);
+    gf_code code = spread_op_await_pushes(client, job, round, timeout_ms, error);
+    if (code == GF_OK)
+        code = check_has_begun(&shares, round, error);
     for (uint32_t i = 0; i < shares.n && code == GF_OK; i++) {
         Gradfold__V1__Request *message = REQUEST(close_round, CLOSE_ROUND, &close);
         SET(message, job_id, job->ids[i]);

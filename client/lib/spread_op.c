@@ -16,7 +16,8 @@
 enum {
     /* Unanswered waves, beside those that cover the round trip. Without a window, the connections
      * drift apart, and each sum waits for the slowest one. */
-    WINDOW_WAVES = 4
+    WINDOW_WAVES = 4,
+    AWAIT_PUSHES_MS = 2 /* between two looks at the pushes in flight */
 };
 
 enum role {
@@ -584,6 +585,31 @@ gf_code spread_op_init(gf_op *base, struct spread_job *job, const gf_push_args *
     if (pull != NULL && code == GF_OK)
         code = spread_pull_init(&op->pull, job, pull, error);
     return code;
+}
+
+static bool is_pushing(gf_client *client, const struct spread_job *job, uint64_t round)
+{
+    bool has_push = false;
+    pthread_mutex_lock(&client->lock);
+    list_each (entry, &job->pushes)
+        has_push |= list_entry(entry, struct spread_op, entry)->push.round <= round;
+    pthread_mutex_unlock(&client->lock);
+    return has_push;
+}
+
+gf_code spread_op_await_pushes(gf_client *client, const struct spread_job *job, uint64_t round,
+                               uint32_t timeout_ms, gf_error *error)
+{
+    const uint64_t until_ms = clock_after(clock_now_ms(), client_timeout_ms(client, timeout_ms));
+    while (is_pushing(client, job, round)) {
+        if (clock_now_ms() >= until_ms)
+            return report(error, GF_DEADLINE_EXCEEDED,
+                          "an earlier push of this client to job '%.200s' has not ended in time",
+                          job->name);
+        if (!op_pause(client, AWAIT_PUSHES_MS))
+            return report(error, GF_CLIENT_CANCELLED, "the call was interrupted");
+    }
+    return GF_OK;
 }
 
 bool spread_op_push_result(const gf_op *base, gf_push_result *result)

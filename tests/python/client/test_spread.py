@@ -164,6 +164,22 @@ def test_asynchronous_calls_of_several_rounds_keep_their_order(pool, name):
     assert [values(pull.wait()) for pull in pulls] == [[2 * round + 1] for round in range(6)]
 
 
+def test_closing_and_ending_do_not_overtake_an_asynchronous_push(servers, name):
+    ones = {"w": np.ones(MIB, np.float32)}
+    with Proxy(servers[0].address) as proxy:
+        with gradfold.connect(f"{proxy.address},{list_of(servers[1:2])}") as client:
+            job = client.create_job(name, ones, 2, spread=True)
+            client.push_async(job, 0, 0, 0, ones, final=True)
+            client.close_round(job, 0)
+            assert values(client.pull(job, 0)) == [1]
+            proxy.stall_after(0)
+            client.push_async(job, 1, 0, 0, ones, final=True)
+            with pytest.raises(gradfold.DeadlineExceeded, match="earlier push"):
+                client.end_job(name, timeout=0.05)
+            proxy.release()
+            client.end_job(name)
+
+
 def test_workers_exchange_while_connections_are_cut(servers, name):
     with contextlib.ExitStack() as stack:
         proxies = [stack.enter_context(Proxy(one.address, cut=MIB // 2)) for one in servers[:3]]
