@@ -99,20 +99,21 @@ static uint64_t servers_hash(const struct shares *shares)
     return xxh3(ids, shares->n * sizeof *ids, 0);
 }
 
-static gf_code check_place(const struct shares *shares, uint32_t i, gf_error *error)
+static gf_code check_place(const struct shares *shares, uint32_t i, gf_code wrong_list,
+                           gf_error *error)
 {
     const Gradfold__V1__JobSpec *spec = shares->status[i]->spec;
     const char *server = link_of(shares, i)->text;
     if (spec->spread == NULL)
-        return report(error, GF_ALREADY_EXISTS,
+        return report(error, wrong_list,
                       "it exists on %.100s, and is not spread. Choose a different name", server);
     if (spec->spread->servers != shares->n)
-        return report(error, GF_ALREADY_EXISTS,
+        return report(error, wrong_list,
                       "it is spread over %" PRIu32 " servers, and this list has %" PRIu32
                       ". Use the list with which it was created",
                       spec->spread->servers, shares->n);
     if (spec->number != i)
-        return report(error, GF_ALREADY_EXISTS,
+        return report(error, wrong_list,
                       "%.100s has its share %" PRIu32 ", and this list puts share %" PRIu32
                       " there. Use the list with which it was created, in the same order",
                       server, spec->number, i);
@@ -120,9 +121,11 @@ static gf_code check_place(const struct shares *shares, uint32_t i, gf_error *er
 }
 
 /* Nobody pushes before all shares exist. So a share that is missing after a push is lost.
- * GF_NOT_FOUND: that seems so, or with `needs_all`, a share is missing. */
+ * GF_NOT_FOUND: that seems so, or with `needs_all`, a share is missing. Only a creator does not
+ * need all, and only for a creator is a job on other servers one that exists already. */
 static gf_code shares_check(const struct shares *shares, bool needs_all, gf_error *error)
 {
+    const gf_code wrong_list = needs_all ? GF_INVALID_ARGUMENT : GF_ALREADY_EXISTS;
     const uint64_t hash = servers_hash(shares);
     uint32_t missing = shares->n;
     bool is_used = false, has_other_servers = false;
@@ -132,8 +135,8 @@ static gf_code shares_check(const struct shares *shares, bool needs_all, gf_erro
             missing = i;
             continue;
         }
-        if (check_place(shares, i, error) != GF_OK)
-            return GF_ALREADY_EXISTS;
+        if (check_place(shares, i, wrong_list, error) != GF_OK)
+            return wrong_list;
         is_used |= open_round_of(status)->round > 0 || open_round_of(status)->pushes > 0;
         has_other_servers |= status->spec->spread->servers_hash != hash;
     }
@@ -147,7 +150,7 @@ static gf_code shares_check(const struct shares *shares, bool needs_all, gf_erro
         return report(error, GF_NOT_FOUND, "it has not been created on %.100s yet",
                       link_of(shares, missing)->text);
     if (has_other_servers)
-        return report(error, GF_ALREADY_EXISTS,
+        return report(error, wrong_list,
                       "it was created with a different list of servers. Use that list, or delete "
                       "the job");
     return GF_OK;

@@ -180,6 +180,7 @@ class SpreadJob(Pool):
             for command in (["delete"], ["close"], ["export", "sums"]):
                 said = self.error(command[0], self.name, *command[1:], "--server", listed(some))
                 assert f"spread over 3 servers, and this list has {len(some)}" in said
+                assert "INVALID_ARGUMENT" in said
         assert self.client.describe(self.name).open_round == 0
         assert self.output("delete", self.name) == f"job {self.name} is deleted\n"
         assert self.holders() == []

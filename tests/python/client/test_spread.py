@@ -365,7 +365,7 @@ def test_another_list_is_refused_and_gets_no_share(servers, job, order):
         error = gradfold.NotFound if order == (0, 1, 3) else gradfold.AlreadyExists
         with pytest.raises(error, match="list"):
             other.create_job(job.name, model(0), 2, spread=True)
-        with pytest.raises((gradfold.AlreadyExists, gradfold.NotFound), match="list"):
+        with pytest.raises((gradfold.InvalidArgument, gradfold.NotFound), match="list"):
             other.describe(job.name)
     assert job.name not in jobs_on(servers[3:])
 
