@@ -1,6 +1,6 @@
 /* gradfoldctl close closes one round of a job, in all its parts or shares.
  *
- * 1. It finds the parts, which needs an answer from each server.
+ * 1. It finds the parts. If there are named ones, that needs an answer from each server.
  * 2. It checks the round in each part, so that a refusal closes none.
  * 3. It closes the round in each part. The library closes all shares of a spread job in one call.
  * 4. Of a spread job, it pulls one node, because only a pull tells whether the round is lost. */

@@ -2,6 +2,31 @@
 
 #include "snapshot.h"
 
+/* A program that divides a job names its parts. One without a name is the job's only part. */
+static bool is_undivided(const json_t *parts)
+{
+    size_t n_unnamed = 0;
+    for (size_t i = 0; i < json_array_size(parts); i++) {
+        const json_t *part = json_array_get(parts, i);
+        if (member_text(part, "part")[0] == '\0')
+            n_unnamed++;
+        else if (!json_is_true(json_object_get(part, "internal")))
+            return false;
+    }
+    return n_unnamed == 1;
+}
+
+static void note_silent_servers(const struct http_clients *http, const char *job)
+{
+    for (const struct http_client *server = http->one; server < http->one + http->n; server++)
+        if (server->error[0] != '\0' && !server->is_member)
+            print_failure(
+                STATUS_DONE,
+                "%s does not answer. Job '%s' has no named parts on the other servers, so "
+                "the command expects none there",
+                server->address, job);
+}
+
 enum exit_status job_parts_read(const struct command_line *line, const char *verb, const char *job,
                                 json_t **parts)
 {
@@ -11,11 +36,14 @@ enum exit_status job_parts_read(const struct command_line *line, const char *ver
     enum exit_status status = http_clients_open(&http, line);
     if (status == STATUS_DONE) {
         const bool is_found = snapshot_take(&snapshot, &http, &choice);
-        status = http_print_errors(&http);
+        if (json_array_size(snapshot.jobs) == snapshot.all_jobs && is_undivided(snapshot.jobs))
+            note_silent_servers(&http, job);
+        else
+            status = http_print_errors(&http);
         if (is_found && status != STATUS_DONE)
             print_failure(status,
-                          "cannot %s '%s': a server that does not answer may have a part of it. If "
-                          "the job has no parts, give --server only the job's server",
+                          "cannot %s '%s': a server that does not answer may have a part of it. To "
+                          "use single parts, add --part NAME:NUMBER",
                           verb, job);
     }
     *parts = json_incref(snapshot.jobs);

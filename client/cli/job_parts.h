@@ -4,8 +4,8 @@
 #include "command.h"
 
 /* Sets *parts to a list of the answers of /v1/jobs/NAME?part=PART, which the caller frees after each
- * result. Fails if a server does not answer, because it may have a part. Prints its error, which
- * begins with "cannot VERB". */
+ * result. If the job has named parts, fails if a server does not answer, because it may have one.
+ * Prints its error, which begins with "cannot VERB". */
 enum exit_status job_parts_read(const struct command_line *line, const char *verb, const char *job,
                                 json_t **parts);
 

@@ -49,6 +49,13 @@ class Pool(Case):
     def environment(self, **more):
         return super().environment(**{"GRADFOLD_SERVER": listed(self.pool), **more})
 
+    def run_with_note(self, *arguments):
+        """The command succeeds, and may write to standard error."""
+        command = [binary(), *arguments]
+        return subprocess.run(
+            command, env=self.environment(), capture_output=True, text=True, check=True
+        )
+
     def row(self, text):
         [row] = [line for line in text.splitlines() if line.startswith(self.name + " ")]
         return " ".join(row.split())
@@ -188,13 +195,7 @@ class SpreadJob(Pool):
     def test_delete_removes_the_rest_of_a_job_with_a_lost_share(self):
         self.client.close()
         self.replace_with_empty(self.pool[0])
-        done = subprocess.run(
-            [binary(), "delete", self.name],
-            env=self.environment(),
-            capture_output=True,
-            text=True,
-            check=True,
-        )
+        done = self.run_with_note("delete", self.name)
         assert "only 2 of the 3 shares" in done.stderr and done.stdout == ""
         assert self.holders() == []
 
@@ -250,6 +251,15 @@ class Parts(Pool):
         down.stop()
         said = self.error("close", self.name, "--timeout", "1s", status=UNREACHABLE)
         assert "may have a part" in said and self.open_rounds([first]) == [0]
+
+    def test_a_job_without_parts_needs_only_its_own_server(self):
+        job = self.client.create_job(self.name, ONES, 2)
+        [down, _] = [server for server in self.pool if server not in self.holders()]
+        self.push_ones([job], 0, 0)
+        down.stop()
+        done = self.run_with_note("close", self.name, "--timeout", "1s")
+        assert f"{listed([down])} does not answer" in done.stderr
+        assert self.client.pull(job, 0)["w"][0] == 1
 
     def test_export_refuses_a_job_whose_other_parts_are_on_other_servers(self):
         parts = self.create_parts(1)
