@@ -192,6 +192,13 @@ static void join_rounds(struct shares *shares)
         open = MIN(open, open_round_of(shares->status[i])->round);
     while (job->n_rounds > 1 && open_round_of(job)->round > open)
         protobuf_c_message_free_unpacked(&job->rounds[--job->n_rounds]->base, NULL);
+    /* A share retains one round more than the user has asked for. */
+    if (job->n_rounds > 1 && job->rounds[0]->round + job->spec->retain_rounds <= open) {
+        protobuf_c_message_free_unpacked(&job->rounds[0]->base, NULL);
+        job->n_rounds--;
+        memmove((void *)job->rounds, (void *)(job->rounds + 1),
+                job->n_rounds * sizeof(Gradfold__V1__RoundStatus *));
+    }
     for (size_t r = 0; r < job->n_rounds; r++) {
         Gradfold__V1__RoundStatus *round = job->rounds[r];
         for (uint32_t i = 1; i < shares->n; i++) {

@@ -176,7 +176,7 @@ static void write_spec(struct text *out, const struct part *part)
     text_string(out, "non_finite",
                 rules->non_finite == NON_FINITE_PROPAGATE ? "propagate" : "reject");
     text_string(out, "durability", rules->durability == DURABILITY_MEMORY ? "memory" : "server");
-    text_number(out, "retain_rounds", rules->retain_rounds);
+    text_number(out, "retain_rounds", part_retained_rounds(part));
     text_number(out, "node_count", part->tape.size);
 }
 
@@ -255,11 +255,18 @@ static void stream_nodes(struct job_stream *s)
     s->answer.complete = true;
 }
 
+/* A share keeps this round only in case that another share is behind. */
+static bool is_extra_round(const struct part *part, const struct round *round)
+{
+    return part_is_share(part) &&
+           round->number + part_retained_rounds(part) < round_open(part)->number;
+}
+
 static void stream_rounds(struct job_stream *s)
 {
     list_each (link, &s->part->rounds) {
         const struct round *round = list_entry(link, struct round, link);
-        if (s->part->deleted || round->number < s->next_round)
+        if (s->part->deleted || round->number < s->next_round || is_extra_round(s->part, round))
             continue;
         text_add(&s->answer.text, s->next_round > 0 ? ",\n" : "\n");
         write_round(&s->answer.text, round, s->now_ms);

@@ -50,7 +50,8 @@ static enum code check_job_and_part(const struct part_spec *s, struct error *err
     return code != CODE_OK ? code : check_name("the part: ", s->name, error);
 }
 
-static enum code check_rules(const struct part_rules *r, struct error *error)
+/* own_rounds: those of retain_rounds that a share has added to the user's number. */
+static enum code check_rules(const struct part_rules *r, uint32_t own_rounds, struct error *error)
 {
     if (r->world_size == 0)
         return error_set(error, CODE_INVALID_ARGUMENT, "world_size is 0; a job needs a worker");
@@ -69,8 +70,8 @@ static enum code check_rules(const struct part_rules *r, struct error *error)
         retain_max = LIMIT_RETAIN_ROUNDS;
     if (r->retain_rounds > retain_max)
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
-                         "retain_rounds %" PRIu32 "; at most %" PRIu32, r->retain_rounds,
-                         retain_max);
+                         "retain_rounds %" PRIu32 "; at most %" PRIu32,
+                         r->retain_rounds - own_rounds, retain_max - own_rounds);
     if (r->reduction != REDUCTION_SUM && r->reduction != REDUCTION_MEAN)
         return error_set(error, CODE_INVALID_ARGUMENT, "reduction %d is unknown", r->reduction);
     if (r->accumulation != ACCUMULATION_EXACT && r->accumulation != ACCUMULATION_IN_ORDER)
@@ -330,7 +331,7 @@ enum code part_check(const struct part_spec *spec, struct error *error)
 {
     enum code code = check_job_and_part(spec, error);
     if (code == CODE_OK)
-        code = check_rules(&spec->rules, error);
+        code = check_rules(&spec->rules, spec->spread.servers > 0, error);
     if (code == CODE_OK && spec->n_nodes > LIMIT_NODES)
         code = error_set(error, CODE_RESOURCE_EXHAUSTED, "%zu nodes; at most %d", spec->n_nodes,
                          LIMIT_NODES);

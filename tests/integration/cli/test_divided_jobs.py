@@ -113,6 +113,18 @@ class SpreadJob(Pool):
         assert "spread over 3 servers" in text and "[256,512]" in text and "slice" not in text
         assert self.json("describe", self.name)["spread"] == {"servers": 3}
 
+    def test_the_retained_rounds_are_those_that_the_user_asked_for(self):
+        for round in range(5):
+            self.push_whole(round, 0, 1, 2)
+        self.client.pull(self.job, 4)
+        for job in self.json("status", self.name)["jobs"][0], self.json("describe", self.name):
+            assert [round["round"] for round in job["rounds"]] == [3, 4, 5]
+            assert job["spec"]["retain_rounds"] == 2
+        with self.assertRaisesRegex(gradfold.NotFound, "retain_rounds=2"):
+            self.client.pull(self.job, 0)
+        with self.assertRaisesRegex(gradfold.ResourceExhausted, "retain_rounds 128; at most 127"):
+            self.client.create_job("long", NODES, 1, retain_rounds=128, spread=True)
+
     def test_a_worker_with_half_a_push_is_missing_whichever_server_has_it(self):
         for worker, server in enumerate(self.pool):
             self.push_one_piece(server, worker)
