@@ -2,6 +2,7 @@
 
 import os
 import resource
+import signal
 import sys
 
 import pytest
@@ -23,6 +24,7 @@ def pytest_configure():
     sys.path.append(f"{BUILD}/python")  # has the entry points
     prepend("PYTHONPATH", f"{ROOT}/client/python", f"{BUILD}/python")
     prepend("PATH", f"{BUILD}/bin", os.path.dirname(sys.executable))
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores Ctrl-C
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(MIN_OPEN_FILES, hard)), hard))
     if not os.path.exists(server.binary()):

@@ -2,7 +2,6 @@
 
 #include <stdlib.h>
 
-#include "lib/push.h"
 #include "link/clock.h"
 #include "link/keep_alive.h"
 #include "link/report.h"
@@ -159,19 +158,25 @@ static void pushes_end_hold(gf_client *client)
     event_loop_quiesce(client);
 }
 
+static bool is_held_in_buffers(const struct request *request)
+{
+    return request->state == REQUEST_AWAITING && request->kind->is_held_in_buffers != NULL &&
+           request->kind->is_held_in_buffers(request);
+}
+
 void ops_release_buffers(gf_client *client)
 {
     bool is_held = false;
     link_each (link, client)
         list_each (entry, &link->awaiting)
-            is_held |= push_is_held_in_buffers(list_entry(entry, struct request, entry));
+            is_held |= is_held_in_buffers(list_entry(entry, struct request, entry));
     if (is_held)
         pushes_end_hold(client);
 }
 
 static void op_cancel(gf_client *client, struct gf_op *op)
 {
-    if (op->push != NULL && push_is_held_in_buffers(op->push))
+    if (op->push != NULL && is_held_in_buffers(op->push))
         pushes_end_hold(client);
     struct request *parts[] = {op->push, op->pull, op->other};
     gf_error cancelled;

@@ -191,11 +191,19 @@ static void push_request_free(struct request *request)
     free(push_of(request)->message.after);
 }
 
+static bool push_is_held_in_buffers(const struct request *request)
+{
+    const struct push_request *push = (const struct push_request *)request;
+    return push->options.is_of_program && push->options.is_paired && push->message.final &&
+           !push->is_in_spare && server_reads_buffers(request->link, push);
+}
+
 static const struct request_kind push_kind = {
     .what = "push",
     .result = GRADFOLD__V1__RESPONSE__RESULT_PUSH,
     .prepare = push_prepare,
     .accept = push_accept,
+    .is_held_in_buffers = push_is_held_in_buffers,
     .free = push_request_free,
 };
 
@@ -483,15 +491,6 @@ void push_copy_to(struct request *request, gf_buffer *buffer)
     push->is_in_spare = true;
     for (size_t i = 0; i < push->tensors.n_nodes; i++)
         push->tensors.buffers[i] = buffer_id(buffer);
-}
-
-bool push_is_held_in_buffers(const struct request *request)
-{
-    if (request->kind != &push_kind || request->state != REQUEST_AWAITING)
-        return false;
-    const struct push_request *push = (const struct push_request *)request;
-    return push->options.is_of_program && push->options.is_paired && push->message.final &&
-           !push->is_in_spare && server_reads_buffers(request->link, push);
 }
 
 const Gradfold__V1__Push *push_message(const struct request *request)

@@ -31,10 +31,6 @@ void push_copy_to(struct request *request, gf_buffer *buffer);
 /* Like push_copy_to(), for ordinary memory of the request. */
 gf_code push_keep_copy(struct request *request, gf_error *error);
 
-/* True for a push that the server may be holding in the program's own buffers, so that it would
- * read them seconds from now. Takes a request of any kind. Hold the lock. */
-bool push_is_held_in_buffers(const struct request *request);
-
 /* The arguments of the push, without its tensors. */
 const Gradfold__V1__Push *push_message(const struct request *request);
 

@@ -61,6 +61,10 @@ struct request_kind {
     /* Prepares the data before each attempt. NULL: the data never change. */
     gf_code (*prepare)(struct link *link, struct request *request, gf_error *error);
 
+    /* True for a request that the server may be holding in the program's own buffers, so that it
+     * would read them seconds from now. NULL: never. */
+    bool (*is_held_in_buffers)(const struct request *request);
+
     /* The answer can have a body. It is received after accept(). */
     bool answer_has_body;
 

@@ -439,7 +439,7 @@ static void codes_have_names_and_texts(void **state)
     assert_string_equal(gf_code_name(GF_CLIENT_UNREACHABLE), "CLIENT_UNREACHABLE");
     assert_string_equal(gf_code_name(GF_CLIENT_SYSTEM), "CLIENT_SYSTEM");
     assert_string_equal(gf_code_name((gf_code)99), "UNKNOWN");
-    assert_string_equal(gf_code_name((gf_code)107), "UNKNOWN");
+    assert_string_equal(gf_code_name((gf_code)108), "UNKNOWN");
     assert_string_equal(gf_code_name((gf_code)-1), "UNKNOWN");
     assert_true(gf_code_retryable(GF_UNAVAILABLE));
     assert_false(gf_code_retryable(GF_CONFLICT));
