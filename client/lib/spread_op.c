@@ -61,7 +61,8 @@ struct spread_op {
     struct spread_job *job;
     struct list entry; /* in job->pushes */
     struct list steps;
-    unsigned depth; /* nested calls of step_ended() */
+    bool is_advancing; /* advance() runs, and a step that ends leaves the rest to it */
+    bool must_advance; /* a step has ended since advance() has looked */
     uint64_t begun_ms;
 
     unsigned n_questions;  /* steps with ROLE_BEGUN or ROLE_BEFORE */
@@ -367,12 +368,9 @@ static void fail_both(struct spread_op *op, const gf_error *outcome)
     end_pull(op, outcome);
 }
 
-/* The operation may be freed when this function returns. */
-static void advance(struct spread_op *op)
+static void advance_sides(struct spread_op *op)
 {
     gf_error closed;
-    if (op->depth > 0)
-        return;
     if (op->base->client->is_shut_down) {
         report(&closed, GF_CLIENT_CANCELLED, "the handle was closed");
         fail_both(op, &closed);
@@ -383,9 +381,22 @@ static void advance(struct spread_op *op)
         if (op->pushing.has_ended && !op->pulling.has_ended)
             advance_pull(op);
     }
-    op->depth++;
-    cancel_ended_sides(op);
-    op->depth--;
+}
+
+/* Cancelling one side also delivers the outcomes that wait for the other side, which can let that
+ * go on or fail. The operation may be freed when this function returns. */
+static void advance(struct spread_op *op)
+{
+    op->must_advance = true;
+    if (op->is_advancing)
+        return;
+    op->is_advancing = true;
+    while (op->must_advance) {
+        op->must_advance = false;
+        advance_sides(op);
+        cancel_ended_sides(op);
+    }
+    op->is_advancing = false;
     if (op->pushing.has_ended && op->pulling.has_ended)
         op_complete(op->base);
 }

@@ -196,6 +196,18 @@ def test_workers_exchange_while_connections_are_cut(servers, name):
         assert all(proxy.connections > 2 for proxy in proxies)
 
 
+def test_an_exchange_ends_wherever_its_timeout_strikes(pool, job):
+    """The pulls time out first, and their end finds answers to pieces, or pieces that are late."""
+    arrays = model(1)
+    for round in range(150):
+        exchange = pool.push_pull_async(job, round, 0, 0, arrays, timeout=(1 + round % 8) / 1000)
+        wait_until(lambda one=exchange: one.done, "the end of the exchange", pause=0.001)
+        with pytest.raises(gradfold.DeadlineExceeded):
+            exchange.wait()
+        pool.push(job, round, 0, 0, arrays, final=True)
+        assert values(pool.push_pull(job, round, 1, 0, {})[1]) == [1]
+
+
 def test_the_first_sums_return_before_the_last_pieces_leave(servers, name):
     noise = np.random.default_rng(0).random(MIB, np.float32) + 1
     with Proxy(servers[0].address) as proxy, gradfold.connect(proxy.address) as client:
