@@ -41,7 +41,7 @@ class Setting:
 
 def start(cluster, machines, options):
     first, *others = machines
-    line = first.run(cluster.first_command(*options)).printed_join_command()
+    line = first.run(cluster.first_command(*options)).join_command()
     for machine in others:
         machine.run(line)
 

@@ -1,4 +1,4 @@
-"""Machines on which a user runs `gradfold worker --listen`, and the join commands it prints.
+"""Machines on which a user runs `gradfold worker --listen`, and their join commands.
 
 The machines are those of network.py, and the folder of each is its disk. A router connects them.
 It drops what it cannot deliver, so a lost machine causes timeouts and no errors, as on the
@@ -142,14 +142,12 @@ class Machine(network.Machine):
         self.wait_until(self.has_ended, "the end of the command")
         return self.process.returncode
 
-    def printed_join_command(self):
-        """Returns the newest join command that the terminal shows."""
-        pattern = re.compile(r"^    (GRADFOLD_SERVER=.*)\n", re.M)
-        lines = self.wait_until(lambda: pattern.findall(self.output()), "a join command")
-        return shlex.split(lines[-1])
-
-    def asked_join_command(self):
-        return shlex.split(self.shell(f"gradfold join-command --job {JOB} --show-secret"))
+    def join_command(self):
+        """Does what the output tells the user about adding a machine, in the command's home."""
+        hint = re.compile(r"to add a machine, run `(gradfold join-command .*?)`")
+        command = self.wait_until(lambda: hint.search(self.output()), "how to add a machine")[1]
+        variables = [word for word in self.words if re.match("(HOME|LD_PRELOAD)=", str(word))]
+        return shlex.split(self.shell(f"{shlex.join(['env', *variables])} {command} --show-secret"))
 
     def wait_for_members(self, machines):
         """Waits until the messages say that each other machine has joined, and is still there."""
@@ -264,7 +262,7 @@ class Cluster(network.Network):
         """Runs the first command on the first machine, and its join command on the others.
         Returns the machines when all train."""
         first, *others = machines
-        line = first.run(self.first_command(*options)).train().printed_join_command()
+        line = first.run(self.first_command(*options)).train().join_command()
         for machine in others:
             machine.run(line)
         return [machine.train() for machine in machines]

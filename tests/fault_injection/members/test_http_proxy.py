@@ -169,7 +169,7 @@ def test_the_join_command_works_through_the_proxy(cluster, proxy):
     first, second = cluster.add(), cluster.add()
     second.put_behind_nat()
     block_direct_route(second, "drop")
-    join_command = first.run(cluster.first_command()).train().printed_join_command()
+    join_command = first.run(cluster.first_command()).train().join_command()
     second.run([f"HTTPS_PROXY={proxy_url()}", *join_command]).train(3)
     cluster.expect_oracle([first, second])
     expect_status_0([first, second])
@@ -193,7 +193,7 @@ def test_status_uses_the_proxy_like_a_worker(cluster, proxy, action):
 def test_a_machine_with_a_wrong_password_says_so_and_pauses(cluster, proxy):
     members, behind = cluster.start([cluster.add() for _ in range(3)]), cluster.add()
     block_direct_route(behind, DIRECT_ROUTES["refuses"])
-    behind.run([f"https_proxy={proxy_url('old')}", *members[0].asked_join_command()])
+    behind.run([f"https_proxy={proxy_url('old')}", *members[0].join_command()])
     behind.wait_for("it answers 'HTTP/1.0 40.*The next login follows after 5 s")
     behind.wait_for("The next login follows after 30 s")
     assert proxy.output().count("CONNECT 10.") <= 3

@@ -28,7 +28,7 @@ def test_an_old_join_command_does_not_reach_a_later_job_of_the_same_name(cluster
     former.kill()
     first.kill()
     assert former.endpoint in first.shell(f"gradfoldctl delete {JOB}")
-    join_command = first.run(first.words).printed_join_command()
+    join_command = first.run(first.words).join_command()
     assert secret_of(join_command) != secret_of(former.words)
     first.wait_for(f"job '{JOB}' is new")
     former.erase_disk()
@@ -41,7 +41,7 @@ def test_an_old_join_command_does_not_serve_a_later_job_from_the_folder(cluster,
     checkpoints = tmp_path / "checkpoints"
     checkpoints.mkdir()
     command = cluster.first_command("--checkpoint-dir", checkpoints, "--checkpoint-every", 1)
-    old_join_command = first.run(command).train(3).printed_join_command()
+    old_join_command = first.run(command).train(3).join_command()
     first.kill()
     delete_files(first, checkpoints)
     first.erase_disk()
@@ -63,7 +63,7 @@ def test_a_replaced_secret_does_not_come_back(cluster, is_finished):
     script = f"{shlex.join(map(str, cluster.program))} && sleep 600"
     command = [*cluster.first_command("--continue-alone")[: -len(cluster.program)], "sh", "-c"]
     first.run([f"GRADFOLD_SECRET={'7' * 32}", *command, script])
-    join_command = [*first.printed_join_command()[:-3], *cluster.program]
+    join_command = [*first.join_command()[:-3], *cluster.program]
     if is_finished:
         first.result()
         cluster.expect_oracle([second.run(join_command)])
@@ -88,19 +88,19 @@ def test_a_job_that_is_deleted_on_one_member_ends_its_secret_on_all(cluster):
     first, second = cluster.start([cluster.add(), cluster.add()])
     second.shell(f"gradfoldctl delete {JOB}")
     assert first.status() == 1
-    assert secret_of(first.run(first.words).printed_join_command()) != secret_of(second.words)
+    assert secret_of(first.run(first.words).join_command()) != secret_of(second.words)
 
 
 def test_a_reboot_that_erases_the_servers_directory_keeps_the_secret_and_the_members(cluster):
     first, second = cluster.add(), cluster.add()
     variables = mounts.imitate(first.folder / "home", mounts.NFS) | {"HOME": first.folder / "home"}
     command = [*(f"{name}={value}" for name, value in variables.items()), *cluster.first_command()]
-    second.run(first.run(command).printed_join_command()).train(3)
+    second.run(first.run(command).join_command()).train(3)
     first.kill()
     second.signal_all(signal.SIGSTOP)
     (temporary,) = first.folder.glob("gradfold-workers-*")
     shutil.rmtree(temporary)
-    assert secret_of(first.run(command).printed_join_command()) == secret_of(second.words)
+    assert secret_of(first.run(command).join_command()) == secret_of(second.words)
     first.wait_for(f"{WAITS}.*The machines at {second.endpoint} took part")
     second.signal_all(signal.SIGCONT)
     cluster.expect_oracle([first.train(), second])
@@ -141,7 +141,7 @@ def test_a_machine_that_names_itself_says_that_the_first_machine_must_not(cluste
 def test_a_joiner_that_leaves_is_not_taken_for_the_first_machine(cluster):
     first, leaving, staying = cluster.add(), cluster.add(), cluster.add()
     first.run([*cluster.first_command()[: -len(cluster.program)], "sleep", "600"])
-    join_command = [*first.printed_join_command()[:-2], *cluster.program]
+    join_command = [*first.join_command()[:-2], *cluster.program]
     for machine in leaving, staying:
         machine.run(join_command)
     staying.wait_for_members([first, leaving])
@@ -161,10 +161,10 @@ def test_the_join_command_follows_a_change_of_the_address(cluster):
     first.remove_address()
     first.wait_for("other machines cannot connect to this one")
     first.give_new_address()
-    first.wait_for(f"this machine's address is now {first.endpoint}\n.*\n.*{first.endpoint}")
+    first.wait_for(f"this machine's address is now {first.endpoint}\n.*to add a machine")
     second.wait_for_members([first])
     second.kill()
-    third = cluster.add().run(first.asked_join_command()).train()
+    third = cluster.add().run(first.join_command()).train()
     cluster.expect_oracle([first, third])
 
 

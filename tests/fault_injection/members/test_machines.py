@@ -53,10 +53,10 @@ def test_all_first_machines_are_lost_with_their_disks(cluster):
     cluster.start([first, second, behind_nat])
     behind_nat.wait_for_members([second])
     first.vanish()
-    third = cluster.add().run(behind_nat.asked_join_command()).train(3)
+    third = cluster.add().run(behind_nat.join_command()).train(3)
     behind_nat.train(3)
     second.kill()
-    fourth = cluster.add().run(third.printed_join_command()).train(3)
+    fourth = cluster.add().run(third.join_command()).train(3)
     behind_nat.train(3).vanish()
     cluster.expect_oracle([third, fourth])
     expect_status_0([third, fourth])
@@ -68,7 +68,7 @@ def test_a_program_in_c_survives_the_first_machine(cluster):
     first, second, undisturbed = add(cluster, 3)
     undisturbed.run([*command, *example])
     first.run([*command, "--listen", "0.0.0.0:7433", *example, 20, "trace"])
-    second.run(first.printed_join_command()).wait_for("micro-batch")
+    second.run(first.join_command()).wait_for("micro-batch")
     first.kill()
     expect_status_0([second, undisturbed])
     result = re.compile(r".*accuracy.*")
@@ -120,7 +120,7 @@ def test_a_slow_link_holds_no_chunks_and_does_not_coordinate(tmp_path, slow_numb
 
 def test_a_line_that_reaches_nobody_waits_and_starts_no_worker(cluster):
     first, second = add(cluster, 2)
-    line = first.run(cluster.first_command()).printed_join_command()
+    line = first.run(cluster.first_command()).join_command()
     cluster.partition([second])
     second.run(line).wait_for(f"{WAITS}.*{first.endpoint}")
     assert "starting the worker" not in second.output()
@@ -159,7 +159,7 @@ def test_old_disks_do_not_give_their_training_to_a_new_job_that_still_loads(clus
     loading = [*cluster.first_command()[: -len(cluster.program)], "sleep", "600"]
     new.run(loading).wait_for("starting the worker")
     for old in old_machines:
-        old.run([*new.printed_join_command()[:-2], *cluster.program])
+        old.run([*new.join_command()[:-2], *cluster.program])
     for old in old_machines:
         old.wait_for(f"{WAITS}.*{new.endpoint}.* are not training yet")
     new.kill()
@@ -170,7 +170,7 @@ def test_old_disks_do_not_give_their_training_to_a_new_job_that_still_loads(clus
 
 def test_the_last_machine_continues_beside_an_empty_disk_at_an_address_of_its_line(cluster):
     first, second = cluster.start(add(cluster, 2))
-    line = second.train(3).asked_join_command()
+    line = second.train(3).join_command()
     first.kill()
     second.wait_for("this machine is now the only member")
     second.train(8).process.terminate()
@@ -199,11 +199,11 @@ def test_machines_with_one_mapped_port_name_their_public_address(cluster):
     third.put_behind_nat()
     line = first.run(
         cluster.first_command("--public-address", first.endpoint)
-    ).printed_join_command()
+    ).join_command()
     assert line[0] == f"GRADFOLD_SERVER={first.endpoint}" and first.endpoint not in line[1:]
     second.run(with_options(line, "--public-address", second.endpoint)).train(3)
     first.wait_for_members([second])
-    line = first.asked_join_command()
+    line = first.join_command()
     first.kill()
     third.run(line).train(3)
     cluster.expect_oracle([second, third])
@@ -252,11 +252,10 @@ def test_sigterm_of_the_coordinator_causes_no_failover(cluster):
     cluster.expect_oracle(machines)
 
 
-def test_the_secret_is_only_in_a_terminal_and_on_the_disks_of_the_members(cluster, folder):
+def test_the_secret_is_only_on_the_disks_of_the_members(cluster, folder):
     first, second = add(cluster, 2)
-    first.run(cluster.first_command("--checkpoint-dir", folder), in_terminal=False)
-    first.wait_for(f"run `gradfold join-command --job {JOB}` here")
-    line = first.asked_join_command()
+    first.run(cluster.first_command("--checkpoint-dir", folder))  # in a terminal, as in Jupyter
+    line = first.join_command()
     secret = dict(word.split("=", 1) for word in line[:2])["GRADFOLD_SECRET"]
     second.run(line, in_terminal=False).train(3)
 

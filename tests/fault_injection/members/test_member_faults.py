@@ -51,10 +51,10 @@ def end_fault(cluster, machine, kind, spared):
     elif kind == "partition":
         cluster.heal()
     elif kind == "replace":
-        return cluster.add().run(spared.asked_join_command())
+        return cluster.add().run(spared.join_command())
     elif kind == "lose disk":
         machine.erase_disk()
-        machine.run(spared.asked_join_command())
+        machine.run(spared.join_command())
     else:
         if kind == "sigterm":
             assert machine.status() == 143, machine.log

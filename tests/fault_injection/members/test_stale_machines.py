@@ -65,7 +65,7 @@ def delete_files(machine, checkpoints):
 def test_a_machine_that_was_lost_in_step_0_waits(tmp_path):
     with Cluster(tmp_path, seconds=1) as cluster:
         first, second = cluster.add(), cluster.add()
-        second.run(first.run(cluster.first_command()).printed_join_command())
+        second.run(first.run(cluster.first_command()).join_command())
         second.wait_for(f"job '{JOB}' (is new|resumes from step 0)")
         first.wait_for_members([second])
         first.kill()
@@ -81,7 +81,7 @@ def test_a_machine_that_was_lost_in_step_0_waits(tmp_path):
 def test_two_machines_wait_for_the_third_of_their_last_step(cluster, disks):
     first, second, rented = cluster.add(), cluster.add(), cluster.add()
     office = [first, second]
-    join_command = first.run(cluster.first_command()).train(3).printed_join_command()
+    join_command = first.run(cluster.first_command()).train(3).join_command()
     if disks != "empty":
         first.signal_all(signal.SIGSTOP)
         for machine in second, rented:
@@ -111,7 +111,7 @@ def test_two_machines_wait_for_the_third_of_their_last_step(cluster, disks):
 @pytest.mark.parametrize("folder", ["remote home", "option on one machine"])
 def test_a_checkpoint_folder_that_the_others_lack_proves_nothing(cluster, tmp_path, folder):
     other, stale = cluster.add(), cluster.add()
-    join_command = other.run(cluster.first_command()).printed_join_command()
+    join_command = other.run(cluster.first_command()).join_command()
     if folder == "remote home":
         join_command = with_remote_home(stale, join_command)
     else:
@@ -130,7 +130,7 @@ def test_one_path_is_a_shared_folder_only_if_it_has_one_id(cluster, tmp_path, is
     mount = f'mkdir -p own && mount --bind own {path} && exec env "$@"'
     prefix = [] if is_shared else ["unshare", "--mount", "sh", "-c", mount, "sh"]
     stale.run([*prefix, *cluster.first_command("--checkpoint-dir", f"file://{path}")]).train()
-    other.run([*prefix, *stale.printed_join_command()]).train(6)
+    other.run([*prefix, *stale.join_command()]).train(6)
     assert ("is not shared with the machines at" in other.output()) != is_shared
     stale.kill()
     finish_on(cluster, other)
@@ -152,7 +152,7 @@ def test_a_new_join_command_that_reaches_nobody_leaves_an_earlier_job_alone(clus
         (cluster.folder / "hurry").unlink()
     old.kill()
     cluster.partition([new])
-    join_command = new.run(cluster.first_command()).printed_join_command()
+    join_command = new.run(cluster.first_command()).join_command()
     for _ in range(2):  # the first attempt must not make the command a known one
         old.run(join_command).wait_for(f"{WAITS}.*is not used until a member confirms")
         expect_no_training(old)
@@ -169,7 +169,7 @@ def test_a_new_join_command_that_reaches_nobody_leaves_an_earlier_job_alone(clus
 def test_a_remote_home_returns_under_a_new_name_and_repeats_no_step(cluster):
     workstation, rented = cluster.add(), cluster.add()
     workstation.run(with_remote_home(workstation, cluster.first_command()))
-    rented.run(workstation.printed_join_command()).train(3).kill()
+    rented.run(workstation.join_command()).train(3).kill()
     workstation.wait_for("this machine is now the only member")
     workstation.train(8).process.terminate()
     assert workstation.status() == 143
@@ -198,7 +198,7 @@ def test_a_remote_home_returns_under_a_new_name_and_repeats_no_step(cluster):
 def test_a_stale_remote_home_waits_under_a_new_name(cluster):
     workstation, rented = cluster.add(), cluster.add()
     workstation.run(with_remote_home(workstation, cluster.first_command()))
-    rented.run(workstation.printed_join_command()).train(3)
+    rented.run(workstation.join_command()).train(3)
     reboot_under_new_name(workstation)
     finish_on(cluster, rented)
     workstation.run(workstation.words)
@@ -215,7 +215,7 @@ def test_a_remote_home_under_an_earlier_name_waits_for_the_members_of_a_later_tr
     reboot_under_new_name(workstation)
     checkpoints = workstation.folder / "home/.local/state/gradfold-workers"
     delete_files(workstation, checkpoints)
-    rented.run(workstation.run(command).printed_join_command()).train(3)
+    rented.run(workstation.run(command).join_command()).train(3)
     workstation.wait_for_members([rented])
     reboot(workstation)
     rented.kill()
@@ -231,8 +231,8 @@ def test_two_machines_with_one_home_continue_under_new_names(cluster, renamed):
     for machine in machines:
         machine.shell(f"hostname host{machine.number}")
     first.run(with_remote_home(first, cluster.first_command())).train(3)
-    second.run(with_remote_home(first, first.printed_join_command())).train(3)
-    rented.run(first.printed_join_command()).train(3)
+    second.run(with_remote_home(first, first.join_command())).train(3)
+    rented.run(first.join_command()).train(3)
     for machine in machines:
         machine.wait_for_members(machines)
     for machine in machines:
@@ -249,12 +249,12 @@ def test_two_machines_with_one_home_continue_under_new_names(cluster, renamed):
 def test_a_remote_home_begins_anew_after_a_reboot_before_its_first_checkpoint(cluster):
     only = cluster.add()
     command = with_remote_home(only, cluster.first_command())
-    old_join_command = only.run(command).train(3).printed_join_command()
+    old_join_command = only.run(command).train(3).join_command()
     reboot(only)
     for checkpoint in only.folder.glob("home/.local/state/gradfold-workers/*/*.safetensors"):
         checkpoint.unlink()
     only.run(command).wait_for(f"job '{JOB}' is new")
-    assert only.printed_join_command() != old_join_command
+    assert only.join_command() != old_join_command
 
 
 def test_a_replaced_first_machine_does_not_begin_anew(cluster):
@@ -275,7 +275,7 @@ def test_a_replaced_first_machine_does_not_begin_anew(cluster):
 
 def test_each_join_command_that_was_answered_stays_valid(cluster):
     first, second = cluster.start([cluster.add(), cluster.add()])
-    older_join_command, newer_join_command = second.words, second.asked_join_command()
+    older_join_command, newer_join_command = second.words, second.join_command()
     assert older_join_command != newer_join_command
     second.kill()
     second.run(newer_join_command).train()

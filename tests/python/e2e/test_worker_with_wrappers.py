@@ -116,7 +116,7 @@ def test_the_adapter_is_the_plain_one_after_a_join_and_a_kill(tmp_path, program)
         plain.run(words[words.index(program) :])
         members.expect_status_0([plain])
 
-        line = first.run(words).printed_join_command()
+        line = first.run(words).join_command()
         wait_for_steps(first, 2)
         with frozen(first):
             wait_for_steps(second.run(line), 1)

@@ -37,12 +37,6 @@ def listen_for_others(listen: str, listen_address: str) -> str:
     return addresses.joined(any_host, 0 if listen.endswith(":0") else port)
 
 
-def for_member(job: str, record: Record, secret: str) -> str:
-    return _command_text(
-        job, record, f"{env.SECRET}={shlex.quote(secret)}", ["--listen", record.listen]
-    )
-
-
 def _command_text(job: str, record: Record, credential: str, options: list[str]) -> str:
     if not record.present_addresses():
         raise CommandError(f"cannot print a join command: {_NO_ADDRESS}")
@@ -51,20 +45,15 @@ def _command_text(job: str, record: Record, credential: str, options: list[str])
     return f"{env.SERVER}={servers} {credential} {command}"
 
 
-def announce(job: str, record: Record, secret: str) -> None:
-    """Others may read a log, such as Slurm's output file. So only a terminal gets the secret."""
+def announce(job: str, record: Record) -> None:
+    """Prints no secret, because Jupyter and `docker run -t` keep even what a terminal shows."""
     if not record.has_address:
         logger.warning("other machines cannot connect to this one: %s", _NO_ADDRESS)
         return
-    if not sys.stderr.isatty():
-        logger.info(
-            "to add a machine, run `gradfold join-command --job %s` here, and then run the printed "
-            "command on that machine",
-            job,
-        )
-        return
-    logger.info("to add a machine, run this join command on it. Keep the command secret:")
-    print("   ", for_member(job, record, secret), file=sys.stderr, flush=True)
+    logger.info(
+        "to add a machine, run `%s` here, and then run the printed command on that machine",
+        shlex.join(["gradfold", "join-command", "--job", job]),
+    )
 
 
 def _parser(name: str, description: str) -> Parser:
@@ -118,7 +107,8 @@ def print_join_command(argv: Sequence[str]) -> int:
             "terminal. If nobody else can read the output, add --show-secret",
             ExitStatus.USAGE,
         )
-    print(for_member(args.job, record, secret))
+    credential = f"{env.SECRET}={shlex.quote(secret)}"
+    print(_command_text(args.job, record, credential, ["--listen", record.listen]))
     return 0
 
 
