@@ -532,7 +532,7 @@ def three_gpus(monkeypatch, tmp_path, caplog):
     for name, value in network.environment(tmp_path).items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2")
-    monkeypatch.setattr(worker, "_count_gpus", lambda: 3)
+    monkeypatch.setattr(worker.gpus, "_ask_pytorch", lambda: (False, 3))
     monkeypatch.setattr(worker, "_POLL_SECONDS", 0.02)
     monkeypatch.chdir(tmp_path)
     with gradfold.testing.server() as server:
