@@ -52,11 +52,14 @@ fi
 on_node='trap : TERM; port=$0
     gradfold worker ${port:+--listen "0.0.0.0:$port" --state-dir "$(mktemp -d)"} "$@" && exit 100
     exit $(($? == 100 ? 1 : $?))'
+# A step that asks for no number gets all CPUs that the job has on its node. Some versions of srun do
+# not inherit the number of sbatch.
+cpus=${SLURM_CPUS_PER_TASK:-}
 workers=()
 for node in $(scontrol show hostnames); do
     # Each command is a step of its own, so that a lost node ends only its step.
-    srun --overlap --nodes 1 --ntasks 1 --cpus-per-task "${SLURM_CPUS_PER_TASK:-1}" \
-        --nodelist "$node" sh -c "$on_node" "$port" "$@" &
+    srun --overlap --nodes 1 --ntasks 1 ${cpus:+"--cpus-per-task=$cpus"} --nodelist "$node" \
+        sh -c "$on_node" "$port" "$@" &
     workers+=($!)
     export GRADFOLD_SERVER=${GRADFOLD_SERVER:-$node:$port} # the other nodes join the first
 done

@@ -385,3 +385,16 @@ def test_a_long_slurm_job_needs_a_new_file_only_in_a_directory(tmp_path, folder,
     done = run("bash", "-c", script, cwd=tmp_path)
     assert ("requeue" in done.stdout) == is_requeued, done.stderr
     assert ("has written no checkpoint" in done.stderr) != is_requeued
+
+
+@pytest.mark.parametrize("variable, expected", [("PER_TASK=64", ["64"]), ("PER_GPU=8", [])])
+def test_a_slurm_step_asks_for_cpus_only_if_its_job_has(tmp_path, variable, expected):
+    """By srun(1), a step without --cpus-per-task and --exact gets all CPUs of the job's node."""
+    script = f"""
+        srun() {{ echo "$@"; return 100; }}
+        scontrol() {{ echo node; }}
+        SLURM_JOB_ID=1 SLURM_CPUS_{variable}
+        source "{DEPLOY}/slurm/elastic.sbatch" python train.py"""
+    done = run("bash", "-c", script, cwd=tmp_path)
+    assert done.returncode == 0 and "--exact" not in done.stdout, done.stderr
+    assert re.findall(r"--cpus-per-task[= ](\d+)", done.stdout) == expected
