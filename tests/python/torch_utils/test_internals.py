@@ -1,7 +1,9 @@
-# Tests internals.py.
+# Tests internals.py, _torch_utils/__init__.py.
 """PyTorch still has the private names that the package uses, and they do what the package needs."""
 
 import re
+import subprocess
+import sys
 import warnings
 from pathlib import Path
 
@@ -68,3 +70,9 @@ def test_an_older_pytorch_is_refused(monkeypatch):
     monkeypatch.setattr(torch, "__version__", "2.8.1+cu130")
     with pytest.raises(RuntimeError, match="PyTorch 2.8.1.* needs 2.9 or newer"):
         gradfold.distributed.register()
+
+
+def test_steps_refuses_an_older_pytorch_at_its_import():
+    program = "import torch; torch.__version__ = '2.7.1+cu126'; from gradfold.torch import Steps"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert "RuntimeError: cannot use PyTorch 2.7.1+cu126: gradfold needs 2.9" in done.stderr

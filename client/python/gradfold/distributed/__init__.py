@@ -12,24 +12,9 @@ reduces a bucket of gradients, the bucket passes through these modules:
 `_comm_hook` is used only for gradient compression.
 """
 
-import re
 from typing import Any
 
 from _gradfold_startup import patches
-
-OLDEST_PYTORCH = (2, 9)
-
-
-def check_pytorch() -> None:
-    """Raises RuntimeError if the backend cannot work with this PyTorch."""
-    import torch
-
-    version = tuple(map(int, re.findall("[0-9]+", torch.__version__)[:2]))
-    if version < OLDEST_PYTORCH:
-        raise RuntimeError(
-            f"cannot use gradfold as a backend of PyTorch {torch.__version__}: it needs "
-            f"{'.'.join(map(str, OLDEST_PYTORCH))} or newer. Upgrade PyTorch"
-        )
 
 
 def register() -> None:
@@ -38,9 +23,10 @@ def register() -> None:
     Raises:
         RuntimeError: PyTorch is too old, or lacks a private name that the backend needs.
     """
-    check_pytorch()
-    patches.BACKEND.require()
     import torch
+
+    patches.check_pytorch()
+    patches.BACKEND.require()
 
     from gradfold._torch_utils import compat
     from gradfold.distributed import _subgroups
