@@ -171,6 +171,19 @@ def test_a_natural_mistake_shows_with_one_worker(client, name, training, mistake
         train(client, name, training, "float32", mistake)
 
 
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_the_gradient_of_sgn_has_no_memory_and_is_pushed_as_zeros(client, name, dtype):
+    torch = pytest.importorskip("torch")
+    weight = torch.ones(2, dtype=getattr(torch, dtype), requires_grad=True)
+    (gradient,) = torch.autograd.grad(weight.sgn().sum(), weight)
+    assert gradient.data_ptr() == 0
+    with gradfold.ElasticLoop(client, name, {}, weight, 2, check_determinism=False) as loop:
+        for _ in loop.steps(1):
+            for index in loop.microbatches():
+                loop.push(index, weight if index else gradient)
+            assert loop.mean().tolist() == [0.5, 0.5]
+
+
 @pytest.mark.slow
 def test_float64_of_mlx_keeps_its_bits(client, name):
     mx = pytest.importorskip("mlx.core")

@@ -1,4 +1,4 @@
-# Tests background_push.py, torch_gradients.py, streams.py.
+# Tests background_push.py, torch_gradients.py, streams.py, graph_capture.py.
 """A push from a stand-in GPU runs beside the next micro-batch, and changes no bit of the result.
 
 Each function runs in a process with the stand-in, which fails the test after a race of two streams.
@@ -13,6 +13,7 @@ import tempfile
 import threading
 import time
 
+import fakecuda
 import gpus
 import pytest
 from gpus import DEVICE, torch
@@ -158,6 +159,59 @@ def compute_during_a_push(_):
 def test_the_program_computes_during_the_push():
     were_in_time = call(compute_during_a_push)
     assert len(were_in_time) >= 4 and all(were_in_time)
+
+
+def train_on_the_second_gpu(_):
+    torch.cuda.set_device(1)
+    threads = record_threads()
+    train("job", device="cuda:1")
+    return bool(threads), fakecuda.counters()["contexts"]
+
+
+def test_the_thread_makes_no_context_on_the_first_gpu():
+    assert call(train_on_the_second_gpu, gpus=2, LOCAL_RANK="1") == (True, 0b10)
+
+
+def capture_during_each_push(_):
+    expected, captures, run = train_without_thread(), [], BackgroundPush.run
+
+    def run_during_capture(thread):
+        fakecuda.pretend_capture()
+        run(thread)
+        fakecuda.pretend_capture(False)
+        captures.append(thread)
+
+    def wait_for_threads(*_):
+        for thread in threads:
+            thread.join()
+
+    BackgroundPush.run, threads = run_during_capture, record_threads()
+    return train("job", after=wait_for_threads) == expected and bool(captures)
+
+
+def test_the_thread_may_wait_while_the_program_captures_a_graph():
+    assert call(capture_during_each_push)
+
+
+def push_lazy_gradients(_, device):
+    """Returns the means of a negated view and of a ZeroTensor, and the number of threads."""
+    threads, results = record_threads(), set()
+    like = [torch.zeros((), device=device), torch.zeros(2, device=device).bfloat16()]
+    with gradfold.ElasticLoop(None, "job", {}, like, MICROBATCHES, check_determinism=False) as loop:
+        for _ in loop.steps(STEPS):
+            for index in loop.microbatches():
+                real, imaginary, signed = (x.clone().requires_grad_() for x in (like[0], *like))
+                loss = 3 * torch.complex(real, imaginary).conj().imag + torch.sgn(signed).sum()
+                loop.push(index, list(torch.autograd.grad(loss, [imaginary, signed])))
+            negated, zeros = loop.mean()
+            results.add((negated.item(), *zeros.tolist()))
+    return results, bool(threads)
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize("device", ["cpu", DEVICE])
+def test_a_lazy_gradient_is_pushed_with_its_values(device):
+    assert call(push_lazy_gradients, device) == ({(-3, 0, 0)}, device == DEVICE)
 
 
 def on_the_cpu_or_with_local_steps(_):

@@ -1,6 +1,9 @@
 # Tests streams.py.
 """Copies between a stand-in GPU and ordinary memory of the host."""
 
+import ctypes
+import struct
+
 import fakecuda
 import gpus
 import pytest
@@ -25,3 +28,20 @@ def there_and_back():
 @pytest.mark.slow
 def test_tensors_of_any_size_and_stride_share_one_pinned_buffer():
     assert gpus.call(there_and_back) == (4096, 0, 0)
+
+
+def download_lazy_signs():
+    values = torch.complex(torch.tensor([1.0]), torch.tensor([2.0])).to(DEVICE)
+    views = [values.conj(), values.conj().imag, values.conj().imag[0]]
+    assert views[0].is_conj() and views[1].is_neg()
+    staged, shown = streams.on_host(views), streams.Window().show(views)
+    with streams.Download(views) as download:
+        assert not list(download.add_tensor(0, views[2]))
+        [[(_, address, size_bytes)]] = download.finish()
+        streamed = struct.unpack("f", ctypes.string_at(address, size_bytes))
+    return [copy.item() for copy in staged + shown], streamed
+
+
+@pytest.mark.gpu
+def test_a_download_keeps_a_lazy_sign():
+    assert gpus.call(download_lazy_signs) == ([1 - 2j, -2, -2] * 2, (-2,))

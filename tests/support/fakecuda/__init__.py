@@ -103,6 +103,11 @@ def fault(after: int = 0) -> None:
     ctypes.CDLL(None).fakecuda_fault(ctypes.c_long(after))
 
 
+def pretend_capture(captures: bool = True) -> None:
+    """Lets waits fail as during torch.cuda.graph(), unless their thread has changed its mode."""
+    ctypes.CDLL(None).fakecuda_pretend_capture(ctypes.c_bool(captures))
+
+
 def refuse_float64(refuses: bool = True) -> None:
     """Lets kernels raise a TypeError for float64, as those of Apple's GPUs do."""
     _kernels().fakecuda_refuse_float64(ctypes.c_bool(refuses))

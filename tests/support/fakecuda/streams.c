@@ -1,7 +1,8 @@
 /* The stand-in's streams and events. order.c has the order that they give to the work.
  *
  * Not real: a wait returns at once, and is only counted. An event is incomplete for FAKECUDA_LAG
- * seconds after it was recorded, unless the host waits for it. A stream cannot capture a graph. */
+ * seconds after it was recorded, unless the host waits for it. A stream cannot capture a graph, but
+ * fakecuda_pretend_capture() restricts the waits as the runtime's header says of a capture. */
 #include "runtime.h"
 
 #include <stdlib.h>
@@ -13,6 +14,20 @@ struct CUevent_st {
     struct clock clock; /* the work that comes before the event */
     double recorded_seconds;
 };
+
+static _Atomic bool is_capturing; /* some thread captures in the global mode */
+static __thread int capture_mode = cudaStreamCaptureModeGlobal;
+
+void fakecuda_pretend_capture(bool captures)
+{
+    is_capturing = captures;
+}
+
+static int check_may_wait(void)
+{
+    const bool is_forbidden = is_capturing && capture_mode == cudaStreamCaptureModeGlobal;
+    return device_fail(is_forbidden ? cudaErrorStreamCaptureUnsupported : cudaSuccess);
+}
 
 static double now_seconds(void)
 {
@@ -66,6 +81,7 @@ int cudaStreamDestroy(cudaStream_t stream)
 int cudaStreamSynchronize(cudaStream_t stream)
 {
     BEGIN_CALL_IN_CONTEXT();
+    RETURN_IF_ERROR(check_may_wait());
     count_wait(&counters.stream_waits, "stream");
     order_complete(&order_stream(stream)->clock);
     return cudaSuccess;
@@ -99,6 +115,9 @@ int cudaStreamGetCaptureInfo(cudaStream_t stream, int *status)
 
 int cudaThreadExchangeStreamCaptureMode(int *mode)
 {
+    const int before = capture_mode;
+    capture_mode = *mode;
+    *mode = before;
     return cudaSuccess;
 }
 
@@ -150,7 +169,8 @@ int cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned fl
 
 int cudaEventSynchronize(cudaEvent_t event)
 {
-    BEGIN_CALL();
+    BEGIN_CALL_IN_CONTEXT();
+    RETURN_IF_ERROR(check_may_wait());
     count_wait(&counters.event_waits, "event");
     if (!event->is_blocking)
         counters.spinning_waits++;

@@ -104,11 +104,12 @@ def _from_torch(tensor: Any) -> tuple[NDArray[Any], LeafType]:
         raise TypeError(f"the tensor is {'quantized' if tensor.is_quantized else 'without data'}")
     tensor = tensor.detach().cpu().resolve_conj().resolve_neg()
     try:
-        return tensor.numpy(), LeafType("torch")
+        # Without `force`, a ZeroTensor is refused. That is the gradient of torch.sgn().
+        return tensor.numpy(force=True), LeafType("torch")
     except TypeError:
         bits = tensor.view({1: torch.int8, 2: torch.int16, 4: torch.int32}[tensor.element_size()])
         name = str(tensor.dtype).removeprefix("torch.")
-        return bits.numpy().view(f"u{tensor.element_size()}"), LeafType("torch", name)
+        return bits.numpy(force=True).view(f"u{tensor.element_size()}"), LeafType("torch", name)
 
 
 def to_numpy(leaf: Any) -> tuple[NDArray[Any], LeafType] | None:

@@ -28,7 +28,7 @@ class DeviceArray(NamedTuple):
         leaf = self.leaf
         if leaves.is_instance(leaf, "jax", "Array"):
             leaf = leaf.copy()  # JAX keeps the host's copy for as long as the array lives
-        elif not (leaf.is_conj() or leaf.is_neg()):  # to_numpy() resolves these
+        else:
             (leaf,) = torch_gradients.to_host([leaf])
         array, _ = leaves.any_to_numpy(leaf)
         if (array.dtype, array.shape) != (self.dtype, self.shape):
@@ -53,7 +53,7 @@ class Reader:
     def read(self, number: int) -> NDArray[Any]:
         """Returns a contiguous copy on the host, which is valid until the next call."""
         array = self._arrays[number]
-        if number not in self._unread and torch_gradients.is_plain_with_streams(array.leaf):
+        if number not in self._unread and torch_gradients.has_streams(array.leaf):
             self._move_window(number)
         if number not in self._unread:  # the array is unusual, or larger than the window
             return array.read()
@@ -68,7 +68,7 @@ class Reader:
         from gradfold._torch_utils import streams
 
         following = (self._arrays[number].leaf for number in range(first, len(self._arrays)))
-        neighbors = itertools.takewhile(torch_gradients.is_plain_with_streams, following)
+        neighbors = itertools.takewhile(torch_gradients.has_streams, following)
         self._window = self._window or streams.Window()
         self._unread = {}
         self._unread.update(enumerate(self._window.show(neighbors), first))
@@ -113,6 +113,6 @@ def describe(leaf: Any) -> tuple[DeviceArray, LeafType] | None:
     else:
         return None
     shape = tuple(leaf.shape)
-    if 0 in shape or not (shape or torch_gradients.is_plain_with_streams(leaf)):
+    if 0 in shape or not (shape or torch_gradients.has_streams(leaf)):
         return None
     return DeviceArray(leaf, element.dtype, shape), leaf_type

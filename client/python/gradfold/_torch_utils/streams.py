@@ -17,7 +17,7 @@ from typing import Literal
 
 import torch
 
-from gradfold._torch_utils import compat
+from gradfold._torch_utils import compat, graph_capture
 
 Direction = Literal["to host", "to device"]
 Piece = tuple[int, int, int]  # the caller's number of a tensor, and the address and size of bytes
@@ -120,11 +120,16 @@ def synchronize(devices: Iterable[torch.device]) -> None:
 def side_streams(devices: Iterable[torch.device], direction: Direction) -> Iterator[None]:
     """In this block, the caller's streams are side streams, so copies overlap with the script's
     kernels. Each direction has its own. All groups share them, so a side stream must never wait
-    for another stream: that one may wait for NCCL, and NCCL for a rank that needs this copy."""
+    for another stream: that one may wait for NCCL, and NCCL for a rank that needs this copy.
+
+    A thread other than the script's must make all its waits for a device within such a block."""
     with contextlib.ExitStack() as stack:
         for device in devices:
-            # Otherwise the end of the block would start CUDA on the first GPU, in a new thread.
+            # Otherwise a wait or the end of the block would start CUDA on the first GPU, in a new
+            # thread.
             stack.enter_context(torch.accelerator.device_index(device.index))
+            if device.type == "cuda":
+                stack.enter_context(graph_capture.ignoring_other_threads())
             if (device, direction) not in _side_streams:
                 # Futures take the streams of the usual priority in turns, and let them wait.
                 _side_streams.setdefault((device, direction), torch.Stream(device, priority=-1))
@@ -144,6 +149,15 @@ def split_rows(tensor: torch.Tensor, max_elements: int) -> Iterator[torch.Tensor
     else:
         for rows in torch.split(tensor, max(1, max_elements // tensor[0].numel())):
             yield from split_rows(rows, max_elements)
+
+
+def _start_download(pinned: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
+    """Queues a copy from a device, and returns `pinned`.
+
+    For a lazily negated or conjugated view, PyTorch would flip the signs in `pinned` before the
+    bytes have arrived: https://github.com/pytorch/pytorch/issues/146286
+    """
+    return pinned.copy_(source.resolve_conj().resolve_neg(), non_blocking=True)
 
 
 class Staging:
@@ -179,7 +193,7 @@ class Staging:
             pinned = self._reserve(part.numel() * on_device.element_size(), on_device.device)
             pinned = pinned.view(on_device.dtype).view(part.shape)
             if is_download:
-                self._arriving.append((part, pinned.copy_(values, non_blocking=True)))
+                self._arriving.append((part, _start_download(pinned, values)))
             else:
                 part.copy_(pinned.copy_(values), non_blocking=True)
 
@@ -220,7 +234,7 @@ class Window:
                 break
             pinned = buffer[used_bytes : used_bytes + tensor.nbytes]
             pinned = pinned.view(tensor.dtype).view(tensor.shape)
-            copies.append(pinned.copy_(tensor.detach(), non_blocking=True))
+            copies.append(_start_download(pinned, tensor.detach()))
             devices.add(tensor.device)
             used_bytes += _aligned_bytes(tensor)
         synchronize(devices)
@@ -249,8 +263,8 @@ class Download:
     The device fills one buffer, in the caller's streams, while the caller reads the other. The
     methods yield the lists of pieces that have arrived. A list is valid until the next one.
 
-    The constructor takes all buffers that these tensors need. For contiguous tensors, the methods
-    allocate nothing, so any thread may call them.
+    The constructor takes all buffers that these tensors need. For contiguous tensors without a
+    lazy sign, the methods allocate nothing, so any thread may call them.
     """
 
     def __init__(self, tensors: Iterable[torch.Tensor]) -> None:
@@ -279,7 +293,7 @@ class Download:
                 yield from self._switch_buffers()
             batch = self._filling
             pinned = batch.buffer[batch.used_bytes : batch.used_bytes + size_bytes]
-            pinned.view(part.dtype).view(part.shape).copy_(part, non_blocking=True)
+            _start_download(pinned.view(part.dtype).view(part.shape), part)
             batch.pieces.append((number, pinned.data_ptr(), size_bytes))
             batch.devices.add(part.device)
             batch.used_bytes += size_bytes + -size_bytes % ALIGNMENT
