@@ -156,6 +156,8 @@ static bool parse_metadata(struct file_reader *reader)
         return file_fail(reader->error, "the metadata 'arrays' is missing. If you edit an exported "
                                         "file, keep all its metadata");
     reader->leaves = python_leaves(file->checkpoint.state.tree_definition);
+    if (reader->leaves == NULL)
+        return file_fail(reader->error, "no memory");
     file->descriptions = arrays != NULL ? json_loads(arrays, JSON_REJECT_DUPLICATES, NULL)
                                         : json_copy(reader->unused);
     return json_is_object(file->descriptions) ||
@@ -215,6 +217,28 @@ static bool take_stored_tensor(struct file_reader *reader, const struct stored_a
     return true;
 }
 
+static bool take_with_leaves(struct file_reader *reader, size_t index, const json_t *leaves)
+{
+    const gf_array *array = &reader->file->arrays[index];
+    struct stored_array stored = {0};
+    bool is_ok = stored_array_init(&stored, array, array->name, leaves, reader->error);
+    if (is_ok)
+        is_ok = stored.is_number ? take_stored_number(reader, &stored, index)
+                                 : take_stored_tensor(reader, &stored, index);
+    stored_array_free(&stored);
+    return is_ok;
+}
+
+/* Up to 0.18.0, a tree that Jansson refused gave a file with float8 as U8, and numbers as tensors. */
+static bool take_stored_array(struct file_reader *reader, size_t index)
+{
+    struct file_reader trial = *reader;
+    trial.error = &(struct error){0};
+    if (take_with_leaves(&trial, index, NULL))
+        return true;
+    return take_with_leaves(reader, index, reader->leaves);
+}
+
 static bool take_stored_arrays(struct file_reader *reader)
 {
     struct checkpoint_file *file = reader->file;
@@ -228,15 +252,10 @@ static bool take_stored_arrays(struct file_reader *reader)
          at = json_object_iter_next(file->descriptions, at)) {
         const size_t index = state->n_arrays++;
         gf_array *array = &file->arrays[index];
-        struct stored_array stored = {0};
         array->name = json_object_iter_key(at);
-        const bool is_ok =
-            parse_description(array, json_object_iter_value(at), reader->error) &&
-            stored_array_init(&stored, array, array->name, reader->leaves, reader->error) &&
-            (stored.is_number ? take_stored_number(reader, &stored, index)
-                              : take_stored_tensor(reader, &stored, index));
-        stored_array_free(&stored);
-        if (!is_ok)
+        if (!parse_description(array, json_object_iter_value(at), reader->error))
+            return false;
+        if (!take_stored_array(reader, index))
             return false;
     }
     const char *extra = json_object_iter_key(json_object_iter(reader->unused));

@@ -2,6 +2,7 @@
 
 #include <inttypes.h>
 #include <math.h>
+#include <stdlib.h>
 #include <string.h>
 
 #include "base/checked.h"
@@ -61,10 +62,51 @@ static void collect_leaves(json_t *tree, json_t *leaves)
         collect_leaves(json_array_get(json_array_get(children, i), 1), leaves);
 }
 
+#define HIGH_DIGITS    "89ab" /* the second digit of the first half of a surrogate pair */
+#define LOW_DIGITS     "cdef"
+#define JSON_STRUCTURE "[]{},:\" \t\r\n"
+
+static bool is_surrogate(const char *escape, const char *digits)
+{
+    return strncmp(escape, "\\ud", 3) == 0 && escape[3] != '\0' &&
+           strchr(digits, escape[3]) != NULL;
+}
+
+/* Python writes more than Jansson reads: NaN, integers of any size, NULs and lone surrogates. The
+ * leaves need only lists and strings. So in this copy, each other value is 0, and the escapes of
+ * those characters are plain text, as in the names of the arrays. NULL: no memory. */
+static char *readable_copy(const char *in)
+{
+    char *copy = calloc(strlen(in) + 1, 2), *out = copy;
+    for (bool is_in_string = false; copy != NULL && *in != '\0';) {
+        size_t n = 1;
+        if (!is_in_string && strchr(JSON_STRUCTURE, *in) == NULL) {
+            in += strcspn(in, JSON_STRUCTURE);
+            *out++ = '0';
+            continue;
+        }
+        const bool is_high = is_surrogate(in, HIGH_DIGITS);
+        if (is_high && strnlen(in, 6) == 6 && is_surrogate(in + 6, LOW_DIGITS))
+            n = 8; /* up to the digits of the pair's second half */
+        else if (is_high || is_surrogate(in, LOW_DIGITS) || strncmp(in, "\\u0000", 6) == 0)
+            *out++ = '\\';
+        else if (*in == '\\')
+            n = strnlen(in, 2);
+        else if (*in == '"')
+            is_in_string = !is_in_string;
+        out = mempcpy(out, in, n);
+        in += n;
+    }
+    return copy;
+}
+
 json_t *python_leaves(const char *tree_definition)
 {
-    const size_t flags = JSON_DISABLE_EOF_CHECK | JSON_DECODE_INT_AS_REAL | JSON_ALLOW_NUL;
-    json_t *tree = tree_definition != NULL ? json_loads(tree_definition, flags, NULL) : NULL;
+    char *text = readable_copy(tree_definition != NULL ? tree_definition : "");
+    if (text == NULL)
+        return NULL;
+    json_t *tree = json_loads(text, JSON_DISABLE_EOF_CHECK, NULL);
+    free(text);
     json_t *leaves = json_object();
     collect_leaves(tree, leaves);
     json_decref(tree);

@@ -37,7 +37,7 @@ struct stored_array {
 const struct tensor_type *tensor_type_named(const char *name);
 
 /* Returns an object with the leaf ["array", NAME, LIBRARY, DTYPE] for each name in a tree
- * definition of state_trees.py. It is empty for any other text, and for NULL. */
+ * definition of state_trees.py. It is empty for any other text, and for NULL. NULL: no memory. */
 json_t *python_leaves(const char *tree_definition);
 
 /* NULL: there is no memory, or a dimension is too large. */

@@ -1,6 +1,7 @@
 # Tests export_command.c, checkpoint_writer.c, stored_array.c, elastic/export.c.
 """How gradfoldctl exports an elastic job."""
 
+import math
 import os
 import subprocess
 import sys
@@ -136,13 +137,17 @@ class ElasticJobs(Case):
         torch = pytest.importorskip("torch")
         load_file = pytest.importorskip("safetensors.torch").load_file
         dtypes = torch.bfloat16, torch.float8_e4m3fn, torch.float8_e5m2
-        self.train({str(dtype): torch.tensor([1.5, -2]).to(dtype) for dtype in dtypes}, 1)
+        state = {str(dtype): torch.tensor([1.5, -2]).to(dtype) for dtype in dtypes}
+        beyond_jansson = {"\0\ud800": '\0\udc00\\"\\ud800\U0001f600', math.inf: 10**400}
+        self.train(state | {"odd": beyond_jansson, "\udc80\U0001f600": state[str(dtypes[1])]}, 1)
         self.output("export", self.job, "a.safetensors")
         self.output("import", f"{self.job}-copy", "a.safetensors")
         self.output("export", f"{self.job}-copy", "b.safetensors")
         for dtype in dtypes:
             tensor = load_file(self.path("b.safetensors"))[str(dtype)]
             self.assertEqual((tensor.dtype, tensor.tolist()), (dtype, [1.5, -2]))
+        tensor = load_file(self.path("b.safetensors"))["\\udc80\U0001f600"]
+        self.assertEqual(tensor.dtype, dtypes[1])
 
     @pytest.mark.slow
     def test_from_pretrained_loads_the_subtree_of_a_gpt2(self):

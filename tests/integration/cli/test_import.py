@@ -127,6 +127,26 @@ class Import(Case):
         header = {"__metadata__": {"step": "5"} | metadata} | tensors
         tensor_file.write(self.path("b.safetensors"), header, bytes(size))
 
+    def test_a_file_of_0_18_may_have_float8_as_bytes_and_a_number_as_a_tensor(self):
+        """That release wrote such a file if the tree had a lone surrogate."""
+        leaves = {"w": ["torch", "float8_e4m3fn"], "n": ["number", ""]}
+        children = [[name, ["array", name, *kind]] for name, kind in leaves.items()]
+        tree = ["dict", [*children, ["note", ["plain", "\0\ud800"]]]]
+        arrays = {
+            "w": {"typestr": "|u1", "item_bytes": 1, "shape": [2]},
+            "n": {"dtype": "I64", "shape": []},
+        }
+        tensors = {
+            "n": {"dtype": "I64", "shape": [], "data_offsets": [0, 8]},
+            "w": {"dtype": "U8", "shape": [2], "data_offsets": [8, 10]},
+        }
+        self.write_file(tensors, 10, tree=json.dumps(tree), arrays=json.dumps(arrays))
+        self.round_trip("b.safetensors")
+        header, _ = tensor_file.read(self.path("again.safetensors"))
+        self.assertEqual(
+            (header["w"]["dtype"], header["__metadata__"]["number.n"]), ("F8_E4M3", "0")
+        )
+
     def test_python_cannot_resume_a_file_without_a_tree(self):
         self.write_file({"w": TENSOR}, 12)
         self.assertIn("Only a program in C", self.output("import", self.new, "b.safetensors"))
