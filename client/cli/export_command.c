@@ -25,7 +25,7 @@ const struct command_option export_options[] = {
      .help = "of a job with parts, write this one: NAME or NAME:NUMBER"},
     {.name = "allow-older",
      .kind = OPTION_SWITCH,
-     .help = "export even if a newer checkpoint may exist"},
+     .help = "export even if the newest steps may be missing"},
     OPTION_SERVER,
     OPTION_TIMEOUT,
     OPTION_QUIET,

@@ -222,13 +222,6 @@ void diagnose_wait(gf_loop *loop)
 void diagnose_unsaved_steps(gf_loop *loop)
 {
     struct loop_job *job = &loop->job;
-    const bool has_wrong_state = loop->phase == PHASE_UPDATING && loop->has_taken_zeros;
-    if (has_wrong_state && !loop_has_failed(loop))
-        loop_log(job, true,
-                 "this worker has left its loop in step %" PRIu64
-                 ", whose mean it has missed. It received zeros instead, so its state is not a "
-                 "valid model of job '%s'. Do not decide to stop in a step whose loss() is missing",
-                 job->position.step, job->name);
     const bool is_last_worker = loop->is_joined && loop->work.n_workers == 1;
     if (is_last_worker && !loop_has_failed(loop) && loop->work.steps_done > job->saved_step)
         loop_log(job, true,

@@ -26,6 +26,5 @@ void diagnose_costs(gf_loop *loop);
  * other worker trains on that coordinator. */
 void diagnose_wait(gf_loop *loop);
 
-/* Warns if the last worker leaves without a checkpoint of the finished steps, or if the program
- * leaves its loop after an update with the zeros of a lost step. */
+/* Warns if the last worker leaves without a checkpoint of the finished steps. */
 void diagnose_unsaved_steps(gf_loop *loop);

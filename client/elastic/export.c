@@ -1,7 +1,8 @@
 /* gf_checkpoint_read(): finds the newest checkpoint of a job on any of its servers.
  *
  * A former coordinator keeps its last checkpoint. A backup must not go back to that one while the
- * current coordinator is down. So the read fails if a newer checkpoint may exist. */
+ * current coordinator is down. So the read fails if a newer checkpoint may exist, or if the
+ * checkpoint lacks steps that the job had done when the read began. */
 #include <inttypes.h>
 #include <stdlib.h>
 #include <sys/param.h>
@@ -121,6 +122,29 @@ static bool check_member_is_current(struct loop_job *job, const struct server_vi
                      head->position.step, job->name);
 }
 
+/* The steps that the job has done. A former coordinator may know of steps that live workers have
+ * not repeated yet, so it counts only if there are no such workers. */
+static uint64_t current_step(const struct loop_job *job)
+{
+    uint64_t step = live_step(job);
+    if (step > 0)
+        return step;
+    server_each (server, job->servers)
+        if (server_live_run(job, server) != 0)
+            step = MAX(step, server->report.steps_done);
+    return step;
+}
+
+static bool check_has_steps(struct loop_job *job, const struct checkpoint_head *head, uint64_t done)
+{
+    if (head->position.step >= done || head->is_finish)
+        return true;
+    return loop_fail(job, GF_UNAVAILABLE,
+                     "job '%s' has done %" PRIu64 " steps, but no worker answers that could save "
+                     "them. Its checkpoint is of step %" PRIu64 ". " OLDER_ADVICE,
+                     job->name, done, head->position.step);
+}
+
 /* Asks the workers for a checkpoint of the current step, and waits for it while they live. */
 static bool await_current_step(struct loop_job *job)
 {
@@ -159,6 +183,7 @@ static bool read_newest(struct loop_job *job, bool allow_older, struct loaded_ch
 {
     if (!ask_servers(job))
         return false;
+    const uint64_t done = current_step(job);
     if (!allow_older) {
         if (!await_current_step(job))
             return false;
@@ -176,13 +201,9 @@ static bool read_newest(struct loop_job *job, bool allow_older, struct loaded_ch
         return true;
     if (!check_member_is_current(job, source, &to->head))
         return false;
-    const bool lacks_steps = source->report.steps_done > to->head.position.step;
-    if (lacks_steps && !to->head.is_finish && source->report.workers == 0)
-        loop_log(job, true,
-                 "job '%s' has done %" PRIu64 " steps, but no worker answers that could save them. "
-                 "The checkpoint is of step %" PRIu64,
-                 job->name, source->report.steps_done, to->head.position.step);
-    return check_is_newest(job, &to->head);
+    if (!check_is_newest(job, &to->head))
+        return false;
+    return check_has_steps(job, &to->head, done);
 }
 
 gf_code gf_checkpoint_read(gf_client *client, const char *name, const char *subtree,

@@ -5,6 +5,9 @@
 
 #include "base/shape.h"
 
+#define LEFT_WITH_ZEROS \
+    "this worker has left job '%s' in step %" PRIu64 ", in which it got zeros for a lost mean. "
+
 /* Without set_state(), a load writes to the `data` of each array. */
 static bool check_is_on_host(gf_loop *loop, const gf_state *state)
 {
@@ -135,6 +138,7 @@ bool user_state_take_fetched(gf_loop *loop)
         return false;
     if (!job->has_state) /* a new worker must now register the run on its servers */
         loop->is_joined = false;
+    loop->has_undone_zeros = false;
     loop->loaded = fetched->head;
     loop->non_finite = fetched->packed.non_finite;
     job->has_state = true;
@@ -145,6 +149,30 @@ bool user_state_take_fetched(gf_loop *loop)
     fetched->head.exists = false;
     packed_state_free(&fetched->packed);
     return true;
+}
+
+/* The loop keeps the checkpoint, because a program may still continue its step and update. */
+void user_state_undo_zeros(gf_loop *loop)
+{
+    struct loop_job *job = &loop->job;
+    const bool has_wrong_state = loop->phase == PHASE_UPDATING && loop->has_taken_zeros;
+    if (!has_wrong_state || loop->has_undone_zeros || loop_has_failed(loop))
+        return;
+    loop->has_undone_zeros = true; /* a later release must not overwrite the program's changes */
+    /* Only a worker that has given up its wait after leave() has no checkpoint. */
+    bool is_loaded = loop->fetched.head.exists;
+    if (is_loaded)
+        is_loaded = user_state_set(loop, &loop->fetched.packed);
+    if (is_loaded) {
+        loop_log(job, true,
+                 LEFT_WITH_ZEROS "The checkpoint of step %" PRIu64 " has replaced its state. "
+                                 "Do not decide to stop in a step whose loss() is missing",
+                 job->name, job->position.step, loop->fetched.head.position.step);
+        return;
+    }
+    loop_fail(job, GF_UNAVAILABLE, LEFT_WITH_ZEROS "Its state is not a valid model", job->name,
+              job->position.step);
+    loop_log(job, true, "%s", job->failure.message); /* the program may make no further call */
 }
 
 bool user_state_hash_arrays(gf_loop *loop, struct packed_state *hashes)

@@ -23,6 +23,10 @@ bool user_state_compare(gf_loop *loop, const struct packed_state *hashes, bool *
 /* Replaces the program's state by loop.fetched. */
 bool user_state_take_fetched(gf_loop *loop);
 
+/* For a program that leaves its loop after it has taken the zeros of a lost step: loads
+ * loop.fetched into its state, once. If that is impossible, the loop fails. */
+void user_state_undo_zeros(gf_loop *loop);
+
 struct state_size {
     uint64_t bytes;
     bool is_on_device; /* some array is not in the host's memory */

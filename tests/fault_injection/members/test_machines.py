@@ -1,9 +1,10 @@
 # Tests _cli/member.py, own_address.py, _util/addresses.py, roster.c.
-"""`gradfold worker --listen` and its printed line: each machine has a server, and any may go."""
+"""`gradfold worker --listen` and its join command: each machine has a server, and any may go."""
 
 import re
 import shlex
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -197,9 +198,7 @@ def test_machines_with_one_mapped_port_name_their_public_address(cluster):
     first.map_port()
     second.map_port()
     third.put_behind_nat()
-    line = first.run(
-        cluster.first_command("--public-address", first.endpoint)
-    ).join_command()
+    line = first.run(cluster.first_command("--public-address", first.endpoint)).join_command()
     assert line[0] == f"GRADFOLD_SERVER={first.endpoint}" and first.endpoint not in line[1:]
     second.run(with_options(line, "--public-address", second.endpoint)).train(3)
     first.wait_for_members([second])
@@ -233,6 +232,11 @@ def test_the_commands_of_the_guide_start_a_job_of_two_machines(cluster, command)
     first.run(["bash", "-c", f"tailscale() {{ echo {first.address}; }}\n{for_this_job(command)}"])
     sending = for_this_job(pasted("docs/machines.md", "| ssh other"))
     line = first.train().shell(f"ssh() {{ cat; }}\n{sending}")
+    asking = pasted("docs/machines.md", "second terminal")
+    assert asking == pasted("docs/trainer.md", "join-command")
+    in_terminal = [sys.executable, "-c", "import pty, sys; pty.spawn(sys.argv[1:])"]
+    shown = first.shell(f"{shlex.join(in_terminal)} </dev/null {for_this_job(asking)}")
+    assert shown == line
     cluster.expect_oracle([first, second.run(["sh", "-c", line]).train()])
 
 

@@ -2,6 +2,7 @@
 """leave(), checkpoints by time, and which means a server keeps."""
 
 import concurrent.futures
+import contextlib
 import itertools
 import signal
 import threading
@@ -62,11 +63,12 @@ def test_a_sigterm_in_the_last_step_of_an_epoch_ends_the_next(client, name, monk
         worker.run(12)
 
 
-def test_an_export_without_a_worker_names_the_missing_steps(client, name, capfd, monkeypatch):
+def test_an_export_without_a_worker_refuses_to_omit_steps(client, name, monkeypatch):
     monkeypatch.setenv("GRADFOLD_MEAN_CACHE_MIB", "0")
     Worker(client, name, checkpoint_every=NEVER).run(20, leave_after=6)
-    assert gradfold.read_checkpoint(client, name).step == 1
-    assert "has done 7 steps, but no worker answers" in capfd.readouterr().err
+    with pytest.raises(gradfold.Unavailable, match="has done 7 steps.* of step 1.*allow_older"):
+        gradfold.read_checkpoint(client, name)
+    assert saved_step(client, name) == 1
 
 
 def test_workers_that_leave_together_lose_no_step(client, name):
@@ -109,9 +111,38 @@ def test_the_zeros_of_a_lost_step_cannot_end_the_job(when, caplog, monkeypatch):
                     loop.finish()
                 if has_converged and when == "after a break":
                     break
-            assert "its state is not a valid model" in caplog.text
             loop.finish()
         assert bits(other.run(20).state) == expected(20)
+
+
+@pytest.mark.parametrize("way_out", ["break", "exception", "close"])
+def test_a_program_that_leaves_a_lost_step_has_the_checkpoint(way_out, caplog, monkeypatch):
+    monkeypatch.setenv("GRADFOLD_MEAN_CACHE_MIB", "0")
+    with checked_server() as server, gradfold.connect(server.address) as client:
+        frozen, other = (Worker(client, "job", check_determinism=False) for _ in range(2))
+        other.run(2)
+        loop = frozen.loop
+        with contextlib.suppress(ZeroDivisionError):
+            for step in loop.steps(20):
+                for index in loop.microbatches():
+                    if step == 2:
+                        restart(server)
+                        other.run(9)
+                    loop.push(index, gradient(frozen.state, step, index))
+                mean = loop.mean()
+                update(frozen.state, mean)
+                if mean["w"].any():
+                    continue
+                if way_out == "close":
+                    loop.close()
+                elif way_out == "exception":
+                    raise ZeroDivisionError
+                break
+        assert bits(frozen.state) == expected(9)
+        assert "The checkpoint of step 9 has replaced its state" in caplog.text
+        frozen.state["w"][0] = 5
+        loop.close()
+        assert frozen.state["w"][0] == 5
 
 
 def test_a_loop_that_has_not_begun_leaves_at_once(client, name):
