@@ -157,6 +157,22 @@ def test_a_break_of_the_last_worker_names_the_unsaved_steps(client, name, caplog
 
 
 @pytest.mark.slow
+def test_a_break_in_a_lost_step_without_a_checkpoint_fails_the_loop(caplog):
+    with checked_server() as server, gradfold.connect(server.address) as client:
+        worker = Worker(client, "job", check_determinism=False)
+        for step in worker.loop.steps(NEVER):
+            stop(server)
+            worker.loop.leave()
+            for index in worker.loop.microbatches():
+                worker.loop.push(index, gradient(worker.state, step, index))
+            update(worker.state, worker.loop.mean())
+            break
+        assert "Its state is not a valid model" in caplog.text
+        with pytest.raises(gradfold.Unavailable, match="not a valid model"):
+            worker.loop.finish()
+
+
+@pytest.mark.slow
 def test_a_worker_leaves_although_its_server_is_gone(caplog):
     with checked_server() as server, gradfold.connect(server.address) as client:
         worker = Worker(client, "job")

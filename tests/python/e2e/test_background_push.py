@@ -200,9 +200,10 @@ def push_lazy_gradients(_, device):
     with gradfold.ElasticLoop(None, "job", {}, like, MICROBATCHES, check_determinism=False) as loop:
         for _ in loop.steps(STEPS):
             for index in loop.microbatches():
-                real, imaginary, signed = (x.clone().requires_grad_() for x in (like[0], *like))
-                loss = 3 * torch.complex(real, imaginary).conj().imag + torch.sgn(signed).sum()
-                loop.push(index, list(torch.autograd.grad(loss, [imaginary, signed])))
+                view = torch.complex(like[0], like[0] + index).conj().imag
+                signed = like[1].clone().requires_grad_()
+                assert view.is_neg()
+                loop.push(index, [view, *torch.autograd.grad(signed.sgn().sum(), signed)])
             negated, zeros = loop.mean()
             results.add((negated.item(), *zeros.tolist()))
     return results, bool(threads)
@@ -211,7 +212,7 @@ def push_lazy_gradients(_, device):
 @pytest.mark.gpu
 @pytest.mark.parametrize("device", ["cpu", DEVICE])
 def test_a_lazy_gradient_is_pushed_with_its_values(device):
-    assert call(push_lazy_gradients, device) == ({(-3, 0, 0)}, device == DEVICE)
+    assert call(push_lazy_gradients, device) == ({(-2.5, 0, 0)}, device == DEVICE)
 
 
 def on_the_cpu_or_with_local_steps(_):
