@@ -74,6 +74,7 @@ nav:
       - changelog.md
   - Design:
       - design/server.md
+      - design/spread.md
       - design/exact-summation.md
       - design/elastic.md
       - design/members.md

@@ -6,6 +6,7 @@
 #include <stdlib.h>
 
 #include "command.h"
+#include "gradfold/witnessed.h"
 #include "interrupt.h"
 #include "pulled_job.h"
 #include "storage/checkpoint_file.h"
@@ -115,6 +116,16 @@ static enum exit_status export_file(const struct command_line *line, struct stor
     return STATUS_DONE;
 }
 
+/* A subtree is for other programs, which have no use for the witness. */
+static enum exit_status export_checkpoint(const struct command_line *line, struct storage *storage,
+                                          const gf_checkpoint *checkpoint)
+{
+    const char *const metadata[] = {WITNESS_KEY, gf_checkpoint_witness(checkpoint), NULL};
+    const bool has_witness = metadata[1] != NULL && command_line_text(line, "subtree") == NULL;
+    return export_file(line, storage, checkpoint, CONTENT_CHECKPOINT,
+                       has_witness ? metadata : NULL);
+}
+
 /* Downloads the job. An elastic job sets *checkpoint, and any other job fills `pulled`. */
 static enum exit_status download_job(const struct command_line *line, gf_client *client,
                                      gf_checkpoint **checkpoint, struct pulled_job *pulled)
@@ -151,7 +162,7 @@ enum exit_status export_command(const struct command_line *line)
         status = download_job(line, client, &checkpoint, &pulled);
     gf_close(client);
     if (status == STATUS_DONE && checkpoint != NULL)
-        status = export_file(line, storage, checkpoint, CONTENT_CHECKPOINT, NULL);
+        status = export_checkpoint(line, storage, checkpoint);
     else if (status == STATUS_DONE)
         status = export_file(line, storage, &pulled.checkpoint, pulled.content, pulled.metadata);
     pulled_job_free(&pulled);

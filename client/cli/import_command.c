@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #include "command.h"
+#include "gradfold/witnessed.h"
 #include "job_settings.h"
 #include "pulled_job.h"
 #include "storage/checkpoint_file.h"
@@ -104,6 +105,16 @@ static enum exit_status import_weights(gf_client *client, const char *job, const
     return status;
 }
 
+static enum exit_status import_checkpoint(gf_client *client, const char *job,
+                                          const struct checkpoint_file *file)
+{
+    const char *witness = checkpoint_file_metadata(file, WITNESS_KEY);
+    gf_error error;
+    const gf_code code =
+        gf_checkpoint_import_witnessed(client, job, &file->checkpoint, witness, &error);
+    return print_call(code, &error, NULL, "import job", job);
+}
+
 enum exit_status import_command(const struct command_line *line)
 {
     if (line->n_operands < 2)
@@ -111,7 +122,6 @@ enum exit_status import_command(const struct command_line *line)
     const char *job = line->operands[0], *path = line->operands[1];
     struct checkpoint_file file;
     gf_client *client = NULL;
-    gf_error error;
     struct error reason;
     enum exit_status status = STATUS_DONE;
     struct storage *storage = storage_open(path, &(struct storage_options){NULL, NULL}, &reason);
@@ -131,8 +141,7 @@ enum exit_status import_command(const struct command_line *line)
     if (status == STATUS_DONE && file.kind == CONTENT_WEIGHTS)
         status = import_weights(client, job, path, &file);
     else if (status == STATUS_DONE)
-        status = print_call(gf_checkpoint_import(client, job, &file.checkpoint, &error), &error,
-                            NULL, "import job", job);
+        status = import_checkpoint(client, job, &file);
     gf_close(client);
     if (status == STATUS_DONE && !command_line_on(line, "quiet"))
         print_imported(job, path, &file);

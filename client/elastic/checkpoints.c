@@ -84,6 +84,8 @@ static gf_code list_blobs(struct loop_job *job, uint64_t step, const struct pack
     save.job = job->name;
     SET(&save, step, step);
     SET(&save, hash, state->hash);
+    if (state_witness_is_of(&job->witness, step, state->hash))
+        save.witness = job->witness.text;
     save.n_blobs = state->n_blobs;
     save.blobs = malloc(state->n_blobs * sizeof *save.blobs);
     if (blobs == NULL || save.blobs == NULL)
@@ -212,6 +214,18 @@ bool checkpoint_put(struct loop_job *job, Gradfold__V1__Want want, const struct 
                 return false;
         }
     }
+}
+
+gf_code checkpoint_submit_witness(struct loop_job *job, struct link *link, gf_op **op)
+{
+    Gradfold__V1__Save save = GRADFOLD__V1__SAVE__INIT;
+    Gradfold__V1__Request *request = REQUEST(save, SAVE, &save);
+    save.job = job->name;
+    save.witness = job->witness.text;
+    SET(&save, step, job->witness.step);
+    SET(&save, hash, job->witness.hash);
+    SET(request, job_id, job->id);
+    return call_submit(job->client, link, request, job->servers->timeout_ms, op, NULL);
 }
 
 /* -- Loading ----------------------------------------------------------------------------------- */
@@ -394,6 +408,7 @@ static gf_code load_once(struct loop_job *job, const struct packed_state *own,
         const Gradfold__V1__LoadResult *result = call_response(op)->load;
         to->head = checkpoint_head_of(result->checkpoint);
         to->steps_done = result->means;
+        state_witness_set(&to->witness, to->head.position.step, to->head.hash, result->witness);
         if (to->head.exists)
             code = load_listed(job, own, result, to, error);
     }
@@ -432,5 +447,23 @@ bool checkpoint_load(struct loop_job *job, const struct packed_state *own,
     job->servers->awaits_pulls = false;
     if (code != GF_OK)
         return loop_fail_in_job(job, &error);
+    return true;
+}
+
+bool checkpoint_ask_for_witness(struct loop_job *job, uint64_t step, uint64_t hash,
+                                struct checkpoint_head *head, bool *is_due)
+{
+    gf_op *op = NULL;
+    gf_error error;
+    if (ask_for_newest(job, true, &op, &error) != GF_OK) {
+        gf_op_free(op);
+        return loop_fail_in_job(job, &error);
+    }
+    const Gradfold__V1__LoadResult *result = call_response(op)->load;
+    *head = checkpoint_head_of(result->checkpoint);
+    *is_due = result->is_witness_due;
+    if (head->exists && head->position.step == step && head->hash == hash)
+        state_witness_set(&job->witness, step, hash, result->witness);
+    gf_op_free(op);
     return true;
 }

@@ -13,8 +13,17 @@ bool checkpoint_save(struct loop_job *job, uint64_t step, const struct packed_st
 bool checkpoint_put(struct loop_job *job, Gradfold__V1__Want want, const struct packed_state *state,
                     struct checkpoint_head *head);
 
+/* Sends job.witness to a server, which keeps it if it has or expects that checkpoint. */
+gf_code checkpoint_submit_witness(struct loop_job *job, struct link *link, gf_op **op);
+
+/* Sets *head to the newest checkpoint, and job.witness if that is the state with this step and hash.
+ * *is_due: another worker is computing the witness that the checkpoint lacks. */
+bool checkpoint_ask_for_witness(struct loop_job *job, uint64_t step, uint64_t hash,
+                                struct checkpoint_head *head, bool *is_due);
+
 struct loaded_checkpoint {
     struct checkpoint_head head;
+    struct state_witness witness;
     uint64_t steps_done; /* of the job, when the checkpoint was the newest */
     struct packed_state packed;
     const char *subtree;       /* set before the load: only its arrays get data. NULL: all */

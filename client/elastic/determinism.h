@@ -1,7 +1,8 @@
 /* The determinism check finds programs whose result would depend on failures.
  *
- * - A worker computes its first micro-batch twice, which must not change the state. Different
- *   gradients cause only a message, because many GPU kernels are not deterministic. With local
+ * - A worker computes its first micro-batch twice, which must not change the state. Gradients
+ *   that differ grossly are an error. A smaller difference causes only a message, because many GPU
+ *   kernels are not deterministic. With local
  *   steps, the comparison in elastic/comparison.h replaces this slow repetition. A program that
  *   makes its own trial can also turn the repetition off.
  * - A worker undoes its second update and repeats it. Both must change the state in the same
@@ -42,8 +43,10 @@ bool determinism_discards_microbatch(const gf_loop *loop);
 /* Call it before the program gets a new micro-batch. */
 bool determinism_begin_microbatch(gf_loop *loop);
 
-/* Checks loop.pushed. *counts false: the micro-batch will be repeated, and must not be added. */
-bool determinism_check_push(gf_loop *loop, bool *counts);
+/* Checks loop.pushed. sample: its fingerprint, or NULL. *counts false: the micro-batch will be
+ * repeated, and must not be added. */
+bool determinism_check_push(gf_loop *loop, const struct fingerprint *sample, uint32_t weight,
+                            bool *counts);
 
 /* The worker has lost its assignment, so a check of a micro-batch begins anew. */
 void determinism_drop_microbatch(struct determinism_check *check);

@@ -11,6 +11,7 @@
 #include "elastic/checkpoints.h"
 #include "elastic/health_checks.h"
 #include "elastic/joining.h"
+#include "gradfold/witnessed.h"
 #include "link/clock.h"
 #include "link/report.h"
 
@@ -225,6 +226,12 @@ gf_code gf_checkpoint_read(gf_client *client, const char *name, const char *subt
     }
     addresses_close(&job);
     return report_copy(error, &job.failure);
+}
+
+const char *gf_checkpoint_witness(const gf_checkpoint *checkpoint)
+{
+    const char *text = ((const struct owned_checkpoint *)checkpoint)->loaded.witness.text;
+    return text[0] != '\0' ? text : NULL;
 }
 
 gf_code gf_checkpoint_is_result(gf_client *client, const char *name, bool *is_result,

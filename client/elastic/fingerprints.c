@@ -1,6 +1,7 @@
 #include "elastic/fingerprints.h"
 
 #include <math.h>
+#include <stddef.h>
 #include <string.h>
 #include <sys/param.h>
 
@@ -18,7 +19,8 @@ enum {
  * are then the same, and the backward pass may use 16 bits although its result has 32. */
 #define COARSE_ROUNDING 2e-2
 
-_Static_assert(sizeof(struct fingerprint) == FINGERPRINT_WORDS * sizeof(double), "it is an array");
+_Static_assert(offsetof(struct fingerprint, n_nonzero) == FINGERPRINT_WORDS * sizeof(double),
+               "it begins with an array");
 
 /* The finaliser of splitmix64 (Steele, Lea, Flood 2014). */
 static uint64_t mix(uint64_t x)
@@ -42,10 +44,17 @@ unsigned fingerprint_number(uint64_t step, uint32_t microbatches, uint32_t index
     return NO_FINGERPRINT;
 }
 
+static bool is_short(enum dtype dtype, double value)
+{
+    int exponent;
+    const double digits = ldexp(frexp(value, &exponent), 16);
+    return dtype != DTYPE_F64 && digits == floor(digits);
+}
+
 /* Takes one element from each of some equal runs of the array, as far as they are among the n elements
  * from `first` on. data: of these elements */
 static void sketch_elements(const struct layout *layout, size_t index, const void *data,
-                            uint64_t first, uint64_t n, double *sketch)
+                            uint64_t first, uint64_t n, struct fingerprint *to)
 {
     const enum dtype dtype = (enum dtype)layout->arrays[index].dtype;
     uint64_t bytes = 0;
@@ -63,7 +72,9 @@ static void sketch_elements(const struct layout *layout, size_t index, const voi
         if (element - first >= n)
             return;
         const double value = dtype_value(dtype, data, element - first);
-        sketch[(index + i) % SKETCH_WORDS] += draw & 1 ? value : -value;
+        to->sketch[(index + i) % SKETCH_WORDS] += draw & 1 ? value : -value;
+        to->n_nonzero += value != 0;
+        to->n_short += value != 0 && is_short(dtype, value);
     }
 }
 
@@ -73,7 +84,7 @@ void fingerprint_add_slice(const struct layout *layout, const struct slice *slic
     const enum dtype dtype = (enum dtype)layout->arrays[slice->array].dtype;
     const float_mode mode = float_mode_reset();
     sketch_elements(layout, slice->array, data, slice->offset / dtype_size(dtype), slice->elements,
-                    to->sketch);
+                    to);
     float_mode_set(mode);
 }
 
@@ -87,7 +98,7 @@ bool fingerprint_take(const struct layout *layout, const void *const *arrays,
     for (size_t i = 0; i < layout->n_gradients; i++) {
         to->arrays += arrays[i] != NULL;
         if (arrays[i] != NULL)
-            sketch_elements(layout, i, arrays[i], 0, UINT64_MAX, to->sketch);
+            sketch_elements(layout, i, arrays[i], 0, UINT64_MAX, to);
     }
     float_mode_set(mode);
     bool is_finite = isfinite(to->loss);
@@ -100,7 +111,8 @@ bool fingerprint_of_job(const struct means *means, unsigned number, struct finge
                         uint32_t *weight)
 {
     const size_t array = layout_fingerprint(means->layout, number);
-    memcpy(to, means_array(means, array), sizeof *to);
+    *to = (struct fingerprint){0};
+    memcpy(to, means_array(means, array), FINGERPRINT_WORDS * sizeof(double));
     if (!means_has_array(means, array) || !(to->one > 0))
         return false;
     *weight = (uint32_t)fmin(round(to->one * means_weight(means, array)), UINT32_MAX);
@@ -117,17 +129,33 @@ static double relative(double difference, double size)
     return size > 0 && difference > EQUAL * size ? difference / size : 0;
 }
 
+struct extent fingerprint_distance(const struct fingerprint *a, uint32_t a_weight,
+                                   const struct fingerprint *b, uint32_t b_weight)
+{
+    struct extent distance = {.loss = fabs(a->loss - b->loss)};
+    for (size_t i = 0; i < SKETCH_WORDS; i++)
+        distance.gradient =
+            hypot(distance.gradient, a_weight * a->sketch[i] - b_weight * b->sketch[i]);
+    return distance;
+}
+
+struct extent fingerprint_size(const struct fingerprint *fingerprint, uint32_t weight)
+{
+    return fingerprint_distance(fingerprint, weight, &(struct fingerprint){0}, 0);
+}
+
+struct extent extent_max(struct extent a, double factor, struct extent b)
+{
+    return (struct extent){fmax(a.loss, factor * b.loss), fmax(a.gradient, factor * b.gradient)};
+}
+
 struct gradient_difference fingerprint_difference(const struct fingerprint *a,
                                                   const struct fingerprint *b)
 {
-    double norm_a = 0, norm_b = 0, apart = 0;
-    for (size_t i = 0; i < SKETCH_WORDS; i++) {
-        norm_a = hypot(norm_a, a->sketch[i]);
-        norm_b = hypot(norm_b, b->sketch[i]);
-        apart = hypot(apart, a->sketch[i] - b->sketch[i]);
-    }
-    const double of_loss = relative(fabs(a->loss - b->loss), fmax(fabs(a->loss), fabs(b->loss)));
-    return (struct gradient_difference){fmax(relative(apart, fmax(norm_a, norm_b)), of_loss),
+    const struct extent apart = fingerprint_distance(a, 1, b, 1);
+    const struct extent size = extent_max(fingerprint_size(a, 1), 1, fingerprint_size(b, 1));
+    const double of_loss = relative(apart.loss, size.loss);
+    return (struct gradient_difference){fmax(relative(apart.gradient, size.gradient), of_loss),
                                         of_loss == 0 && a->loss != 0};
 }
 

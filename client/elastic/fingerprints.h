@@ -19,6 +19,10 @@ struct fingerprint {
     double arrays; /* gradients that were not NULL */
     double loss;   /* 0 if the micro-batch has no loss */
     double sketch[SKETCH_WORDS];
+
+    /* These counts do not travel. */
+    unsigned n_nonzero; /* of the sampled elements */
+    unsigned n_short;   /* of those: the last 8 bits of their float32 are zero */
 };
 
 /* The micro-batch that leaves a fingerprint. number: below FINGERPRINTS and below `microbatches`. */
@@ -39,6 +43,25 @@ bool fingerprint_take(const struct layout *layout, const void *const *arrays,
 /* Returns false if the step has no such fingerprint, as after a skipped micro-batch. Also sets the weight of the micro-batch. */
 bool fingerprint_of_job(const struct means *means, unsigned number, struct fingerprint *to,
                         uint32_t *weight);
+
+/* A backward pass in 16 bits, as under autocast, leaves most elements without their last bits. */
+static inline bool fingerprint_has_16_bits(const struct fingerprint *fingerprint)
+{
+    return 4 * fingerprint->n_short > fingerprint->n_nonzero;
+}
+
+/* A size or a distance, of a loss and of a weighted gradient. */
+struct extent {
+    double loss;
+    double gradient;
+};
+
+struct extent fingerprint_distance(const struct fingerprint *a, uint32_t a_weight,
+                                   const struct fingerprint *b, uint32_t b_weight);
+struct extent fingerprint_size(const struct fingerprint *fingerprint, uint32_t weight);
+
+/* The larger value of each field. The second extent is multiplied by `factor`. */
+struct extent extent_max(struct extent a, double factor, struct extent b);
 
 struct gradient_difference {
     double distance; /* relative to the norm, or to the loss if that is more; 0: they are equal */

@@ -55,6 +55,10 @@ enum write_turn {
  * folder still lacks it. That is a failure of the loop only for the job's first file. */
 bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum write_turn turn);
 
+/* Writes job.witness beside the worker's last file, if it is of that step. Sets no failure, unless
+ * the wait is interrupted. */
+void folder_add_witness(gf_loop *loop, enum write_turn turn);
+
 /* Step 3. After folder_write() has found a result, load it before the next step or claim. A damaged
  * file is skipped, and the state then stays. */
 bool folder_has_shown_result(const gf_loop *loop);

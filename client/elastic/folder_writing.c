@@ -37,6 +37,7 @@ enum {
 
 struct write_result {
     int failure;           /* 0 or an errno */
+    bool is_written;       /* false also if the folder had such a file already */
     int deletion_failure;  /* 0 or an errno */
     size_t n_made_room;    /* files that were deleted because the folder was full */
     bool has_other_run;    /* the folder has a complete file of a different live run */
@@ -57,6 +58,7 @@ struct write_task {
     bool looks_for_result;
     uint64_t planned_steps; /* a file of this step is a result, too */
     char *buffer;
+    bool is_witness; /* the task only writes the text in `buffer` beside `file` */
 };
 
 static bool fill_from_channel(FILE *file, const void *context)
@@ -89,6 +91,7 @@ static void write_and_prune(struct write_task *task, struct write_result *result
             return;
     result->failure = job_folder_add(folder, &task->file, fill_from_channel, task);
     result->reason = folder->reason;
+    result->is_written = result->failure == 0;
     if (result->failure == 0)
         result->deletion_failure = job_folder_prune(folder, &task->file, task->kept_step);
     /* Old files are otherwise deleted only after a write, so a full folder would stay full. */
@@ -130,9 +133,13 @@ static void *write_task_run(void *context)
 {
     struct write_task *task = context;
     const int channel = task->channel;
-    struct write_result result = {.failure = job_folder_list(&task->folder)};
+    struct write_result result = {.failure = 0};
+    if (task->is_witness)
+        result.failure = job_folder_add_witness(&task->folder, &task->file, task->buffer);
+    else
+        result.failure = job_folder_list(&task->folder);
     result.reason = task->folder.reason;
-    if (result.failure == 0) {
+    if (result.failure == 0 && !task->is_witness) {
         describe_listing(task, &result);
         result.job_result = find_job_result(task);
         if (!result.job_result.is_complete)
@@ -153,6 +160,7 @@ struct file_stream {
     enum write_turn turn;
     uint64_t begun_ms;
     bool has_given_up;
+    const char *witness; /* the text to write beside `file`; NULL: `file` itself is written */
     struct write_result result; /* of the last task that has ended */
 };
 
@@ -183,7 +191,9 @@ static bool start_write_task(void *context, uint64_t file_bytes)
     stream->file.bytes = file_bytes;
     if (task == NULL)
         return false;
-    int failure = getrandom(&stream->file.nonce, sizeof stream->file.nonce, 0) < 0;
+    int failure = 0;
+    if (stream->witness == NULL)
+        failure = getrandom(&stream->file.nonce, sizeof stream->file.nonce, 0) < 0;
     if (failure == 0)
         failure = socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, ends);
     if (failure != 0) {
@@ -199,7 +209,10 @@ static bool start_write_task(void *context, uint64_t file_bytes)
                                 .trusts_listing = !folder->has_skipped && !folder->has_failed,
                                 .looks_for_result = should_look_for_result(stream),
                                 .planned_steps = stream->loop->work.planned_steps,
-                                .buffer = (char *)(task + 1)};
+                                .buffer = (char *)(task + 1),
+                                .is_witness = stream->witness != NULL};
+    if (task->is_witness)
+        snprintf(task->buffer, BUFFER_BYTES, "%s", stream->witness);
     job_folder_share(&task->folder, &folder->files);
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
@@ -378,6 +391,26 @@ static bool is_failure_fatal(const struct file_stream *stream)
     return stream->result.lacks_first_file || (is_first_step && loop->job.folder.step == 0);
 }
 
+void folder_add_witness(gf_loop *loop, enum write_turn turn)
+{
+    struct loop_folder *folder = loop->folder;
+    const struct state_witness *witness = &loop->job.witness;
+    struct file_stream stream = {.loop = loop,
+                                 .file = folder->own,
+                                 .turn = turn,
+                                 .begun_ms = clock_now_ms(),
+                                 .witness = witness->text};
+    if (witness->text[0] == '\0' || witness->step != folder->own.step || folder->channel >= 0)
+        return;
+    folder->lacks_witness = false;
+    if (!start_write_task(&stream, folder->own.bytes))
+        return;
+    await_write_task(&stream, 0);
+    if (stream.has_given_up)
+        cancel_write_task(folder);
+    take_task_result(&stream);
+}
+
 bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum write_turn turn)
 {
     struct loop_job *job = &loop->job;
@@ -429,5 +462,9 @@ bool folder_write(gf_loop *loop, const gf_state *state, bool is_finish, enum wri
     job->folder.step = job->position.step;
     job->folder.written = time(NULL);
     job->folder.write_ms = whole_ms((clock_now_ms() - stream.begun_ms + 1) * 1000);
+    folder->lacks_witness = stream.result.is_written;
+    if (folder->lacks_witness &&
+        turn != WRITE_BEFORE_UPLOAD) /* it may know the witness by a load */
+        folder_add_witness(loop, turn);
     return true;
 }

@@ -1,6 +1,7 @@
 /* gf_checkpoint_import(): begins a new run with a given state. Its first worker adds the settings. */
 #include "elastic/addresses.h"
 #include "elastic/joining.h"
+#include "gradfold/witnessed.h"
 #include "link/report.h"
 
 static void import_state(struct loop_job *job, uint64_t step, const struct packed_state *state)
@@ -15,8 +16,9 @@ static void import_state(struct loop_job *job, uint64_t step, const struct packe
                job->name);
 }
 
-gf_code gf_checkpoint_import(gf_client *client, const char *name, const gf_checkpoint *checkpoint,
-                             gf_error *error)
+gf_code gf_checkpoint_import_witnessed(gf_client *client, const char *name,
+                                       const gf_checkpoint *checkpoint, const char *witness,
+                                       gf_error *error)
 {
     struct loop_job job = {
         .name = (char *)(uintptr_t)name, .spec = GRADFOLD__V1__ELASTIC_SPEC__INIT, .given = client};
@@ -24,9 +26,17 @@ gf_code gf_checkpoint_import(gf_client *client, const char *name, const gf_check
     if (name == NULL || checkpoint == NULL)
         return report(error, GF_INVALID_ARGUMENT, "cannot import a checkpoint: %s is NULL",
                       name == NULL ? "job" : "checkpoint");
-    if (packed_state_view(&view, &checkpoint->state, &job.failure) == GF_OK)
+    if (packed_state_view(&view, &checkpoint->state, &job.failure) == GF_OK) {
+        state_witness_set(&job.witness, checkpoint->step, view.hash, witness);
         import_state(&job, checkpoint->step, &view);
+    }
     addresses_close(&job);
     packed_state_free(&view);
     return report_copy(error, &job.failure);
+}
+
+gf_code gf_checkpoint_import(gf_client *client, const char *name, const gf_checkpoint *checkpoint,
+                             gf_error *error)
+{
+    return gf_checkpoint_import_witnessed(client, name, checkpoint, NULL, error);
 }

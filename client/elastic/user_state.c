@@ -139,6 +139,9 @@ bool user_state_take_fetched(gf_loop *loop)
     if (!job->has_state) /* a new worker must now register the run on its servers */
         loop->is_joined = false;
     loop->has_undone_zeros = false;
+    const bool skips_steps = !job->has_state || fetched->head.position.step != job->position.step;
+    loop->witness.is_due |= skips_steps && loop->witness.may_check;
+    job->witness = fetched->witness;
     loop->loaded = fetched->head;
     loop->non_finite = fetched->packed.non_finite;
     job->has_state = true;

@@ -40,6 +40,14 @@ static void train(gf_loop *loop, int pause_ms, bool traces)
     }
 }
 
+/* This program computes alike on all processors, so a worker that differs from the job is refused. */
+static bool describe_arithmetic(void *context, gf_arithmetic *arithmetic)
+{
+    (void)context;
+    arithmetic->hardware = "any processor";
+    return true;
+}
+
 static gf_loop *volatile running_loop;
 
 /* A scheduler sends SIGTERM before it takes the machine. */
@@ -71,6 +79,7 @@ int main(int argc, char **argv)
         .gradients = &like,
         .n_gradients = 1,
         .state = {.arrays = &state, .n_arrays = 1},
+        .describe_arithmetic = describe_arithmetic,
     };
     gf_loop *loop;
     gf_error error;

@@ -8,6 +8,7 @@
 #include "storage/storage.h"
 
 #define CHECKSUM_TENSOR "gradfold.checksum" /* the last tensor: XXH3 of all bytes before it */
+#define WITNESS_KEY     "witness"           /* in the metadata of an export */
 
 /* What a file contains. gf_checkpoint.step is the step, the version or the round. */
 enum file_content {

@@ -15,7 +15,8 @@ enum {
     KEPT_NEWEST = 3,
     KEPT_HOURS = 2,
     KEPT_GROUPS = 2, /* one that is cut off, and a former coordinator of the writer's own group */
-    HOUR_SECONDS = 3600
+    HOUR_SECONDS = 3600,
+    WITNESS_BYTES_READ = 1 << 16
 };
 
 #define MARKER_NAME   "no-checkpoint-yet"
@@ -120,6 +121,15 @@ char *job_folder_path(const struct job_folder *folder, const struct folder_file 
 {
     char name[NAME_MAX];
     snprintf(path, PATH_MAX, "%s/%s", folder->path, format_file_name(file, name));
+    return path;
+}
+
+/* The name is hidden, so that people and their scripts still find a checkpoint as the newest file. */
+static char *witness_path(const struct job_folder *folder, const struct folder_file *file,
+                          char path[static PATH_MAX])
+{
+    snprintf(path, PATH_MAX, "%s/.witness-%08" PRIu64 "-%016" PRIx64 "-%04x%04x", folder->path,
+             file->step, file->run, file->group, file->nonce);
     return path;
 }
 
@@ -267,6 +277,25 @@ int job_folder_add_tombstone(struct job_folder *folder, uint64_t run, enum folde
     return failure == EEXIST ? 0 : failure;
 }
 
+int job_folder_add_witness(struct job_folder *folder, const struct folder_file *file,
+                           const char *text)
+{
+    char path[PATH_MAX];
+    return write_note(folder, witness_path(folder, file, path), text);
+}
+
+char *job_folder_read_witness(struct job_folder *folder, const struct folder_file *file)
+{
+    char path[PATH_MAX];
+    uint8_t *content = NULL;
+    uint64_t bytes = 0;
+    const int failure = storage_read(folder->storage, witness_path(folder, file, path),
+                                     WITNESS_BYTES_READ, &content, &bytes, &folder->reason);
+    char *text = failure == 0 && bytes > 0 ? strndup((const char *)content, bytes) : NULL;
+    free(content);
+    return text;
+}
+
 int job_folder_add_marker(struct job_folder *folder)
 {
     char path[PATH_MAX];
@@ -315,6 +344,15 @@ static bool delete_path(struct job_folder *folder, const char *path, int *failur
     *failure = result;
     folder->reason = reason;
     return false;
+}
+
+/* The witness goes first, so that none is left behind. */
+static bool delete_checkpoint(struct job_folder *folder, const struct folder_file *file,
+                              int *failure)
+{
+    char path[PATH_MAX];
+    storage_delete(folder->storage, witness_path(folder, file, path), NULL);
+    return delete_path(folder, job_folder_path(folder, file, path), failure);
 }
 
 static bool is_earlier_in_run(const struct folder_file *file, const struct folder_file *later)
@@ -376,7 +414,7 @@ int job_folder_prune(struct job_folder *folder, const struct folder_file *added,
             file->is_complete && is_first_of_its_hour(folder, file) && n_hours++ < KEPT_HOURS;
         const bool is_kept = n_newer < KEPT_NEWEST || stands_for_hour || file->step == kept_step;
         if (!is_kept && !is_spared_for_other_group(folder, file, added))
-            delete_path(folder, job_folder_path(folder, file, path), &failure);
+            delete_checkpoint(folder, file, &failure);
         n_newer += file->is_complete;
     }
     return failure;
@@ -385,7 +423,6 @@ int job_folder_prune(struct job_folder *folder, const struct folder_file *added,
 static int delete_all_but_newest(struct job_folder *folder, const struct folder_file *wanted,
                                  uint64_t kept_step, bool spares_groups, size_t *n_deleted)
 {
-    char path[PATH_MAX];
     bool has_kept_newest = false;
     int failure = 0;
     for (size_t i = 0; i < folder->n_files; i++) {
@@ -396,7 +433,7 @@ static int delete_all_but_newest(struct job_folder *folder, const struct folder_
         if (file->is_complete && !has_kept_newest)
             has_kept_newest = true;
         else if (file->step != kept_step && !is_spared)
-            *n_deleted += delete_path(folder, job_folder_path(folder, file, path), &failure);
+            *n_deleted += delete_checkpoint(folder, file, &failure);
     }
     return failure;
 }
@@ -415,13 +452,12 @@ int job_folder_delete(struct job_folder *folder, size_t *n_deleted)
 {
     for (size_t i = 0; i < folder->n_files; i++) {
         const struct folder_file *file = &folder->files[i];
-        char path[PATH_MAX];
         if (!folder_file_is_checkpoint(file))
             continue;
         int failure = job_folder_add_tombstone(folder, file->run, FILE_DELETED);
         if (failure != 0)
             return failure;
-        if (!delete_path(folder, job_folder_path(folder, file, path), &failure))
+        if (!delete_checkpoint(folder, file, &failure))
             return failure;
         ++*n_deleted;
     }

@@ -2,6 +2,7 @@
  *
  *     FOLDER/JOB/step-STEP-RUN-TAG-BYTES.safetensors      a checkpoint; TAG is its group and a nonce
  *     FOLDER/JOB/last-STEP-RUN-TAG-BYTES.safetensors      one with which a program has ended the job
+ *     FOLDER/JOB/.witness-STEP-RUN-TAG                    of a checkpoint: see elastic/witness.h
  *     FOLDER/JOB/deleted-RUN, superseded-RUN              tombstones
  *     FOLDER/JOB/no-checkpoint-yet                        the marker of a job before its first file
  *     FOLDER/JOB/probe-NONCE                              exists only for a moment
@@ -88,6 +89,12 @@ int job_folder_add(struct job_folder *folder, const struct folder_file *file, wh
                    const void *context);
 
 int job_folder_add_tombstone(struct job_folder *folder, uint64_t run, enum folder_file_kind kind);
+
+int job_folder_add_witness(struct job_folder *folder, const struct folder_file *file,
+                           const char *text);
+
+/* Returns a text from malloc(). NULL: the checkpoint has no witness that can be read. */
+char *job_folder_read_witness(struct job_folder *folder, const struct folder_file *file);
 
 int job_folder_add_marker(struct job_folder *folder);
 

@@ -19,19 +19,19 @@ enum option_kind {
 
 /* A row of a table of options or variables. */
 struct command_option {
-    const char *name; /* the option's name, without dashes; NULL: the end of a table of options */
-    char letter;      /* the short form, such as 'h'; 0: none */
-    enum option_kind kind;
-    const char *value;        /* the name of the value in --help; NULL: the option has no value */
-    const char *help;         /* lines, separated by \n */
+    const char *name;  /* the option's name, without dashes; NULL: the end of a table of options */
+    const char *value; /* the name of the value in --help; NULL: the option has no value */
+    const char *help;  /* lines, separated by \n */
     const char *heading;      /* begins a new group of options in --help; NULL: none */
     const char *variable;     /* environment variable; NULL: none */
     const char *default_text; /* default of a text or a word; NULL: none */
     uint64_t default_number;  /* default of a count, a size or a time; 0: none */
     uint64_t min, max;        /* range of a count, a size or a time */
     const char *const *words; /* the values of an OPTION_WORD; ends with NULL */
-    bool can_be_off;          /* a text or a path may be "off", which disables the feature */
-    bool is_secret;           /* errors do not show the value */
+    enum option_kind kind;
+    char letter;     /* the short form, such as 'h'; 0: none */
+    bool can_be_off; /* a text or a path may be "off", which disables the feature */
+    bool is_secret;  /* errors do not show the value */
 };
 
 struct option_value {

@@ -96,6 +96,8 @@ struct claim_answer {
     uint32_t deaths; /* workers that were lost in micro-batch `fatal` of the assignment */
     uint32_t fatal;
     uint32_t successor; /* ORDER_MOVE */
+    uint64_t hardware;  /* see the message ClaimResult */
+    uint64_t libraries;
 };
 
 /* The fields that name a kind of request are valid for this kind, and only without an error. */
@@ -117,7 +119,8 @@ struct reply {
     uint32_t ignored;           /* PUSH: contributions to frozen nodes */
     struct pull *pull;          /* PULL: read it through core/requests/pull.h */
     const char *prefix;         /* READ: the answer has the keys that begin with this text */
-    bool without_blobs;         /* LOAD: the answer lists no blobs */
+    bool without_blobs;         /* LOAD, SAVE: the answer lists no blobs */
+    bool is_witness_due;        /* LOAD: see core/elastic/witnesses.h */
     struct claim_answer claim;  /* CLAIM. The answers to SAVE and LOAD are in part.elastic */
     char job_name[LIMIT_NAME + 1]; /* a copy, because the job can be gone; "": all jobs */
     struct error error;
@@ -252,6 +255,7 @@ struct worker {
     bool is_in_step;           /* the state may have changed, so it cannot be hashed or saved */
     bool can_write_file;
     bool is_leaving;
+    bool gives_witness;
     uint32_t checkpoint_every;
     unsigned loads;   /* checkpoints that the worker has loaded without catching up */
     uint32_t save_ms; /* duration of this worker's last save; 0: unknown */

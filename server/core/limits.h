@@ -124,9 +124,10 @@ enum {
     LIMIT_TOMBSTONES = 2048, /* tombstones of all job names together */
     /* A token whose names have so many tombstones evicts one, which leaves room for other tokens. */
     LIMIT_TOKEN_TOMBSTONES = 1024,
-    LIMIT_NAMED_RUNS = 8,      /* tombstones of one job name, and in one message */
-    LIMIT_ABANDONED_STEPS = 3, /* a worker can delete a job that has done no more steps */
-    LIMIT_BLOBS = 1 << 17,     /* blobs of one checkpoint; their list fits a header */
+    LIMIT_NAMED_RUNS = 8,       /* tombstones of one job name, and in one message */
+    LIMIT_ABANDONED_STEPS = 3,  /* a worker can delete a job that has done no more steps */
+    LIMIT_WITNESS_BYTES = 2048, /* of a checkpoint's witness, with its final 0 */
+    LIMIT_BLOBS = 1 << 17,      /* blobs of one checkpoint; their list fits a header */
     LIMIT_SETTINGS = 1 << 20
 };
 

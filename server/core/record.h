@@ -102,6 +102,8 @@ struct elastic_change {
     size_t n_blobs;        /* 0: there is no checkpoint */
     const uint64_t *kept;  /* ascending: all blobs of earlier records that are still needed */
     size_t n_kept;
+    const char *witness; /* of the checkpoint; NULL: none */
+    uint64_t disputed_until;
 };
 
 /* Does the record of this change keep the blob of an earlier record? */

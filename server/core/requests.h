@@ -357,6 +357,12 @@ struct claim_offer {
     const struct server_path *paths;
     size_t n_paths;
     uint32_t exchange_ms;
+    bool gives_witness;
+    uint64_t hardware;
+    uint64_t libraries;
+    bool is_dispute;
+    bool has_accepted_step;
+    uint64_t accepted_step;
 };
 
 /* The message HealthCheck of proto/gradfold.proto explains the fields. */
@@ -390,6 +396,7 @@ struct save_offer {
     uint64_t hash;
     const struct blob_name *blobs;
     size_t n_blobs;
+    const char *witness; /* NULL: none */
 };
 
 /* Returns how many characters at the start of a name are valid. */

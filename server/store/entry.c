@@ -119,7 +119,9 @@ struct entry_reservation {
     uint64_t values;
 };
 
-/* Followed by the serials of the checkpoint, the kept ones, and with `has_spec` the spec. */
+/* Followed by the serials of the checkpoint, the kept ones, and with `has_spec` the spec. The end of a
+ * dispute and the witness may follow. A server that ignores those two still reads the job whole, so
+ * they need no later format. */
 struct entry_elastic_job {
     struct entry head;
     uint64_t is_replica;
@@ -242,6 +244,10 @@ static void put_elastic_job(struct entry_room *room, const struct elastic_change
     put_bytes(room, change->kept, change->n_kept * sizeof *change->kept);
     if (change->has_spec)
         put_elastic_spec(room, &change->spec);
+    if (change->disputed_until == 0 && change->witness == NULL)
+        return;
+    put_bytes(room, &change->disputed_until, sizeof change->disputed_until);
+    put_name(room, change->witness != NULL ? change->witness : "");
 }
 
 static void put_push(struct entry_room *room, const struct record *record)
@@ -499,7 +505,14 @@ bool entry_elastic_job(const struct entry *entry, struct elastic_change *change)
                                       .n_blobs = from->n_blobs,
                                       .kept = kept,
                                       .n_kept = from->n_kept};
-    return !change->has_spec || get_elastic_spec(&rest, &change->spec);
+    if (change->has_spec && !get_elastic_spec(&rest, &change->spec))
+        return false;
+    const uint64_t *disputed_until = get_bytes(&rest, sizeof *disputed_until);
+    if (disputed_until == NULL)
+        return true;
+    change->disputed_until = *disputed_until;
+    change->witness = get_name(&rest);
+    return change->witness != NULL;
 }
 
 static const char too_short[] = "an entry is too short";

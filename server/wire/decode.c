@@ -382,6 +382,12 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
         .spare_memory_bytes = from->spare_memory_bytes,
         .servers = from->servers,
         .n_servers = from->n_servers,
+        .gives_witness = from->gives_witness,
+        .hardware = from->hardware,
+        .libraries = from->libraries,
+        .is_dispute = from->is_dispute,
+        .has_accepted_step = from->has_accepted_step,
+        .accepted_step = from->accepted_step,
         .paths = paths,
         .n_paths = from->n_paths,
         .exchange_ms = from->exchange_ms,
@@ -473,7 +479,8 @@ static enum code decode_save(struct arena *arena, const Gradfold__V1__Save *from
                                    .step = from->step,
                                    .hash = from->hash,
                                    .blobs = blobs,
-                                   .n_blobs = from->n_blobs};
+                                   .n_blobs = from->n_blobs,
+                                   .witness = from->witness};
     to->event.save = &to->save;
     return CODE_OK;
 }

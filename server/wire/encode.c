@@ -351,6 +351,8 @@ static bool encode_head(struct arena *arena, const struct elastic_job *elastic,
     SET(*to, non_finite, current->non_finite);
     SET(*to, is_result, elastic_job_is_finished(elastic));
     SET(*to, finish, elastic_job_has_ended(elastic));
+    if (elastic_job_witness(elastic) != NULL)
+        SET(*to, has_witness, true);
     return true;
 }
 
@@ -394,6 +396,8 @@ static bool encode_claim(struct arena *arena, const struct reply *reply,
     SET(to, first_mean, reply->part->elastic->placement.first_mean);
     SET(to, reached_step, reply->part->elastic->placement.reached_step);
     SET(to, is_reporter, answer->is_reporter);
+    SET(to, hardware, answer->hardware);
+    SET(to, libraries, answer->libraries);
     if (answer->order == ORDER_MOVE)
         SET(to, successor, answer->successor);
     if (answer->deaths > 0) {
@@ -430,6 +434,8 @@ static bool encode_load(struct arena *arena, const struct reply *reply,
         placement_continues_checkpoint(part->elastic) && !elastic_job_has_ended(part->elastic);
     SET(to, means, replays ? elastic_job_steps_done(part->elastic) : current->step);
     SET(to, job_id, part->uid);
+    to->witness = (char *)(uintptr_t)elastic_job_witness(part->elastic);
+    SET(to, is_witness_due, reply->is_witness_due);
     return encode_head(arena, part->elastic, &to->checkpoint);
 }
 
@@ -565,7 +571,7 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
     case EVENT_SAVE:
         RESULT(to, save, SAVE, gradfold__v1__save_result__init);
         to->save.missing = reply->part->elastic->checkpoints.missing;
-        to->save.n_missing = reply->part->elastic->checkpoints.n_missing;
+        to->save.n_missing = reply->without_blobs ? 0 : reply->part->elastic->checkpoints.n_missing;
         return true;
     case EVENT_LOAD:
         RESULT(to, load, LOAD, gradfold__v1__load_result__init);

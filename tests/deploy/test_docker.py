@@ -345,7 +345,8 @@ def test_a_spread_job_runs_on_the_pool_and_outlives_its_containers(new_host):
     log = host.sh(f"echo {program} >spread.py\n{start}{train}")
     assert log.count("mean weight 3.000") == 2 and "wide: is spread over 3 servers" in log, log
 
-    export = f"{compose} run --rm -T worker sh -c 'gradfoldctl export -q -f wide sums && cksum sums'"
+    inside = "gradfoldctl export -q -f wide sums && cksum sums"
+    export = f"{compose} run --rm -T worker sh -c '{inside}'"
     before = host.sh(f"{export} 2>/dev/null")
     host.sh(f"{compose} down\n{start}")
     assert host.sh(f"{export} 2>/dev/null") == before != ""

@@ -240,7 +240,7 @@ void checkpoints_end(struct core *core, struct checkpoints *all)
 
 uint64_t checkpoints_record_room(const struct checkpoints *all, size_t n_listed)
 {
-    return 2 * RECORD_OWN_BYTES + all->spec_bytes +
+    return 2 * RECORD_OWN_BYTES + all->spec_bytes + LIMIT_WITNESS_BYTES +
            (all->n_table + all->current.n_blobs + 2 * n_listed) * sizeof(uint64_t);
 }
 

@@ -41,7 +41,10 @@ void elastic_job_record(struct core *core, struct elastic_job *elastic)
                                     .spec = elastic->spec,
                                     .planned_steps = elastic->planned_steps,
                                     .has_finish = elastic->has_finish,
-                                    .finish_step = elastic->finish_step};
+                                    .finish_step = elastic->finish_step,
+                                    .disputed_until = elastic->disputed_until};
+    if (elastic->checkpoints.current.step > 0)
+        change.witness = elastic_job_witness(elastic);
     checkpoints_describe(&elastic->checkpoints, &change);
     if (elastic->record_step == core->steps) /* the record is in this step's list already */
         elastic->record.elastic = change;
@@ -222,6 +225,14 @@ bool elastic_job_is_finished(const struct elastic_job *elastic)
     if (elastic_job_has_ended(elastic))
         return true;
     return current->blobs != NULL && is_newest && ends_plan;
+}
+
+const char *elastic_job_witness(const struct elastic_job *elastic)
+{
+    const struct checkpoint *current = &elastic->checkpoints.current;
+    const bool exists = current->blobs != NULL &&
+                        stored_witness_is_of(&elastic->witness, current->step, current->hash);
+    return exists ? elastic->witness.text : NULL;
 }
 
 const struct death *elastic_job_worst_death(const struct elastic_job *elastic)

@@ -82,6 +82,32 @@ struct save_order {
     struct worker *saver;       /* NULL: none is chosen, it has left, or its upload is complete */
 };
 
+/* See core/elastic/witnesses.h. */
+struct stored_witness {
+    uint64_t step; /* of the state that the witness is about */
+    uint64_t hash;
+    char text[LIMIT_WITNESS_BYTES]; /* "": there is none */
+};
+
+static inline bool stored_witness_is_of(const struct stored_witness *witness, uint64_t step,
+                                        uint64_t hash)
+{
+    return witness->text[0] != '\0' && witness->step == step && witness->hash == hash;
+}
+
+/* A hash that each worker reports of itself. */
+struct worker_trait {
+    bool is_known;
+    uint64_t value;      /* in the last claim */
+    uint64_t equal_from; /* the first step from which on all workers have reported `value` */
+};
+
+/* 0: the workers have differed since this step. */
+static inline uint64_t worker_trait_since(const struct worker_trait *trait, uint64_t step)
+{
+    return step >= trait->equal_from ? trait->value : 0;
+}
+
 struct elastic_job {
     struct part *part;        /* its uid is the run */
     bool is_replica;          /* the run has begun on a different server, or on a lost disk */
@@ -92,6 +118,13 @@ struct elastic_job {
     bool has_finish;          /* the first checkpoint from finish_step on is the last one */
     uint64_t finish_step;
     struct checkpoints checkpoints;
+
+    /* See core/elastic/witnesses.h. */
+    struct stored_witness witness;      /* of checkpoints.current */
+    struct stored_witness next_witness; /* of the state that has won the vote of `save` */
+    struct worker_trait hardware;
+    struct worker_trait libraries;
+    uint64_t disputed_until; /* the last step that a stopped worker can have; 0: no dispute */
 
     struct worker_status **workers;  /* each is that of a struct worker, in the order of joining */
     struct held_assignment *scratch; /* for struct scheduler */
@@ -148,6 +181,9 @@ bool elastic_job_has_ended(const struct elastic_job *elastic);
 
 /* Are the planned steps done, or has a program ended the training? And is the result saved? */
 bool elastic_job_is_finished(const struct elastic_job *elastic);
+
+/* The witness of the current checkpoint. NULL: it has none. */
+const char *elastic_job_witness(const struct elastic_job *elastic);
 
 /* The micro-batch of an unfinished step in which most workers were lost. NULL: there is none. */
 const struct death *elastic_job_worst_death(const struct elastic_job *elastic);

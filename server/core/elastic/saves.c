@@ -3,6 +3,7 @@
 #include "core/elastic/placements.h"
 #include "core/elastic/presence.h"
 #include "core/elastic/server_choice.h"
+#include "core/elastic/witnesses.h"
 #include "core/rounds/memory.h"
 #include "core/state.h"
 
@@ -266,6 +267,7 @@ void saves_review(struct core *core, struct elastic_job *elastic)
     if (!is_commit_due(elastic))
         return;
     checkpoints_commit(core, &elastic->checkpoints);
+    witness_follow_commit(elastic);
     elastic->timer.stall_ms = vote_has_losers(elastic) ? core->now_ms - save->ordered_ms : 0;
     elastic->timer.has_saved = true;
     elastic->timer.saved_ms = core->now_ms;

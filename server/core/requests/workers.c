@@ -154,6 +154,8 @@ void answer_claim(struct core *core, struct update *update, struct worker *worke
                                          .is_reporter = reports_its_step(worker)};
     reply->claim.part = scheduler_part(worker->elastic->workers, worker->elastic->n_workers,
                                        &worker->status, worker->elastic->spec.microbatches);
+    reply->claim.hardware = worker_trait_since(&worker->elastic->hardware, worker->position.step);
+    reply->claim.libraries = worker_trait_since(&worker->elastic->libraries, worker->position.step);
     if (decision.order == ORDER_MOVE)
         reply->claim.successor = worker->elastic->placement.successor;
     /* Only a step that has committed a checkpoint waits for the disk. */
@@ -294,7 +296,7 @@ void worker_join(struct core *core, struct update *update, struct elastic_job *e
     worker->number = 0;
     worker->reports_from = worker->reports_until = 0;
     worker->times = (struct step_times){0};
-    worker->state.is_known = false;
+    worker->state.is_known = worker->gives_witness = false;
     worker->assigned = worker->assigned_before = 0;
     worker->save_ms = 0;
     worker->n_paths = 0;

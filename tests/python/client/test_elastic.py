@@ -124,7 +124,7 @@ def test_a_loop_without_a_name_takes_that_of_the_environment(client, name, monke
 
 
 def test_the_loss_does_not_count_as_a_gradient_that_differs(client, name, logged):
-    loop, numbers = gradfold.ElasticLoop(client, name, new_state(), LIKE, 1), itertools.count(1)
+    loop, numbers = gradfold.ElasticLoop(client, name, new_state(), LIKE, 1), itertools.count(100)
     next(steps := loop.steps(1))
     for index in loop.microbatches():
         loop.push(index, {"w": np.full(5, next(numbers), "f4")}, loss=next(numbers))
@@ -578,7 +578,7 @@ def test_a_state_that_is_too_large_is_refused_by_the_second_step(at_start):
         ("statistics", "a micro-batch has changed the state: 'count' differs\\. "),
         ("new name", "the update has not changed the state"),
         ("hidden moment", "step 1: the update was undone and repeated.* 'w' differs\\. "),
-        ("iterator", None),
+        ("iterator", "computed twice, and gave a different gradient, by \\d+ %.*ANYWAY=0"),
     ],
 )
 def test_a_mistake_shows_with_one_worker(client, name, logged, mistake, text):
@@ -598,13 +598,9 @@ def test_a_mistake_shows_with_one_worker(client, name, logged, mistake, text):
 
     train(check_determinism=False)
     assert logged("computed twice") == 0
-    if text is None:
+    with pytest.raises(gradfold.InvalidArgument, match=text):
         train()
-        assert logged(r"computed twice, and gave a different gradient: 'w' differs by") == 1
-    else:
-        with pytest.raises(gradfold.InvalidArgument, match=text):
-            train()
-        assert f"{name}0" not in client.jobs()
+    assert f"{name}0" not in client.jobs()
 
 
 def test_a_change_before_the_microbatches_is_undone_with_the_update(client, name):
@@ -721,24 +717,21 @@ def fit(client, name, steps, *, rate=0.1, data=0, noise=0.0, frozen=False, weigh
 @pytest.mark.parametrize(
     "change, text",
     [
-        ({}, None),
-        ({"data": 1}, "does not compute what the job has.* differs by .* other data"),
+        ({"data": 1}, "from step 8: .* differs by .* its script or its data differ"),
         ({"frozen": True}, "it has gradients for 1 arrays, and the job had 2"),
-        ({"rate": 0.09}, "an earlier micro-batch was right, so its update differs"),
-        ({"noise": 0.3}, "does not compute what the job has.* faulty device"),
+        ({"rate": 0.05}, "of step 10, .* an update that differs from the job's"),
         ({"weight": 2}, r"its weight is \d+, and was \d"),
         ({"weight": 0}, "this worker skips micro-batch .* which another worker has computed"),
-        ({"data": 1, "check_determinism": False}, None),
     ],
 )
 @pytest.mark.usefixtures("pushes_alone")
-def test_a_worker_that_joins_is_compared_with_the_job(client, name, caplog, change, text):
+def test_a_worker_that_joins_and_differs_ends_alone(client, name, logged, change, text):
     fit(client, name, 11)
-    caplog.clear()
-    replayed = fit(client, name, 11, **change)
-    warnings = [line for line in caplog.messages if re.search("this worker|twice", line)]
-    assert replayed <= 3 * change.get("check_determinism", True)
-    assert len(warnings) == bool(text) and all(re.search(text, line) for line in warnings)
+    with pytest.raises(gradfold.AlreadyExists, match=text):
+        fit(client, name, 20, **change)
+    assert fit(client, name, 11, data=1, check_determinism=False) == 0
+    assert fit(client, name, 14) == 1  # the witness
+    assert logged("different result|does not compute") == 0
 
 
 @pytest.mark.parametrize("change", [{}, {"data": 1}, {"rate": 0.09}, {"noise": 0.3}], ids=str)
@@ -746,13 +739,13 @@ def test_a_worker_that_joins_is_compared_with_the_job(client, name, caplog, chan
 def test_with_local_steps_a_joining_worker_compares_one_replica(client, name, logged, change):
     fit(client, name, 11, local_steps=2)
     assert fit(client, name, 11, local_steps=2, **change) == 0  # in the replays of steps 8 and 9
-    assert logged("does not compute what the job has.* of step 10") == bool(change)
+    assert logged("has repeated micro-batch . of step 10, which another") == bool(change)
 
 
 @pytest.mark.parametrize("noise", [0, 0.3])
 def test_with_local_steps_the_only_worker_compares_with_itself(client, name, logged, noise):
     fit(client, name, 3, local_steps=2, noise=noise)
-    assert logged("does not compute what the job has") == bool(noise)
+    assert logged("which it had computed, and got a different result") == bool(noise)
 
 
 def test_with_local_steps_the_checks_cost_a_worker_one_replica(client, name):
@@ -789,7 +782,7 @@ def test_rounding_is_told_once_and_is_no_warning(client, name, caplog, logged):
 
 @pytest.mark.parametrize("is_broken", [True, False])
 def test_a_worker_that_skips_what_another_computes_is_warned(client, name, logged, is_broken):
-    """Otherwise, both workers skip the same micro-batches: most of them."""
+    """Otherwise, both skip the same micro-batches. With the determinism check, it would end."""
 
     def each_step(loop, skips):
         for step in loop.steps(12):

@@ -259,7 +259,7 @@ def test_an_empty_listing_of_the_jobs_directory_begins_no_training(folder):
 def test_a_job_that_was_killed_before_its_first_file_begins_again(folder):
     assert first_step() == 0
     train_until(3)
-    assert [path.name[:5] for path in folder.iterdir()] == ["step-"] * 2
+    assert sorted(path.name[:5] for path in folder.iterdir()) == [".witn", "step-", "step-"]
 
 
 def test_a_worker_that_leaves_writes_the_checkpoint_that_it_has_lost_against(folder):

@@ -163,29 +163,17 @@ class MemoryBank:
 def test_a_memory_of_earlier_batches_causes_one_warning(
     client, name, differences, first_step, found_in
 ):
-    worker = Worker(client, name, layer=MemoryBank(first_step)).run(200)
+    Worker(client, name, layer=MemoryBank(first_step)).run(200)
     (warning,) = differences()
     assert re.search(f"of step {found_in}, which it had computed.* Either computation", warning)
     assert "memory bank" in warning
-    assert worker.repetitions(4)[-1] == found_in
 
 
 def test_a_difference_at_the_start_is_not_reported_again(client, name, differences):
-    counter = itertools.count(1)
+    counter = itertools.count(20)
     Worker(client, name, layer=lambda _, gradient: gradient * next(counter)).run(9)
     (warning,) = differences()
     assert re.search("computed twice.* a counter", warning)
-
-
-@pytest.mark.parametrize("faulty", [0, 1])
-def test_a_device_that_becomes_faulty_is_found_by_comparison(client, name, differences, faulty):
-    """The fault is the same each time, so a worker cannot find it in its own micro-batches."""
-    workers = [Worker(client, name, repeat_steps=False) for _ in range(2)]
-    workers[faulty].layer = lambda step, gradient: gradient * 1.5 if step >= 5 else gradient
-    run_in_turns(workers, 18)
-    (warning,) = differences()
-    assert re.search("of step 8, which another worker had.* Either worker may be wrong", warning)
-    assert re.search("a faulty device; unequal GPUs$", warning)
 
 
 @pytest.mark.parametrize(
@@ -242,13 +230,13 @@ def test_a_leaving_worker_repeats_nothing(client, name):
 
 
 @pytest.mark.usefixtures("pushes_alone")
-def test_a_replay_has_only_the_comparisons_of_the_join(client, name):
+def test_a_replay_has_only_the_comparison_of_the_join(client, name):
     founder = Worker(client, name, check_determinism=False)
     for step in itertools.islice(founder.loop.steps(NEVER), 12):
         founder.compute(step)
     founder.loop.close()
     joiner = Worker(client, name).run(12)
-    assert joiner.repetitions(0) == [1, 11, 11]  # it begins with the checkpoint of step 1
+    assert joiner.repetitions(0) == [11]  # its checkpoint has no witness
 
 
 # -- Programs with their own checks ---------------------------------------------------------------

@@ -106,7 +106,12 @@ def test_a_nan_or_an_overflow_is_refused(client, name, bad_index, value, text):
 
     with pytest.raises(gradfold.NonFinite, match=f"micro-batch {bad_index} of step 2.*{text}"):
         means_of(client, name, gradient, rounding="fine")
-    repaired = means_of(client, name, lambda *_: 0 * gradient(0, 0), rounding="fine")
+    repaired = means_of(
+        client,
+        name,
+        lambda step, index: gradient(min(step, 1), index) * (step < 2),
+        rounding="fine",
+    )
     assert not repaired[2].any()
 
 

@@ -89,16 +89,19 @@ def as_a_view(client, job, round, tree, into):
         return dataclasses.replace(sums, arrays=dict(sums.arrays))
 
 
+JAX_KINDS = ["jax float32", "jax int32, jax float16"]
 KINDS = ["numpy float32", "numpy float16, numpy int64", "numpy bfloat16"]
 KINDS += ["torch float32", "parameter bfloat16", "torch int32, numpy float64, torch bfloat16"]
-KINDS += ["subarray float32", "subparameter float32", "jax float32", "jax int32, jax float16"]
+KINDS += ["subarray float32", "subparameter float32"]
+# Only `tests/run all` installs JAX.
+KINDS += [pytest.param(kinds, marks=pytest.mark.slow) for kinds in JAX_KINDS]
 
 
 @pytest.mark.parametrize("call", [together, in_place, separately, asynchronously, as_a_view])
 @pytest.mark.parametrize("kinds", KINDS)
 def test_a_repeated_call_runs_no_python_for_each_tensor(client, name, kinds, call):
     if "jax" in kinds and call is in_place:
-        pytest.skip("arrays of JAX are immutable")
+        call = together  # arrays of JAX are immutable
 
     def lines_with(n):
         into, sums, counts = tree_of(kinds, n, 0), [], []
@@ -114,7 +117,7 @@ def test_a_repeated_call_runs_no_python_for_each_tensor(client, name, kinds, cal
     assert lines_with(430) - lines_with(40) < 200
 
 
-@pytest.mark.parametrize("kinds", [*KINDS, "jax bfloat16"])
+@pytest.mark.parametrize("kinds", [*KINDS, pytest.param("jax bfloat16", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("call", [together, asynchronously, as_a_view])
 def test_many_tiny_tensors_keep_their_values_and_types(client, name, kinds, call):
     makers = [maker_of(kind) for kind in kinds.split(", ")]

@@ -87,6 +87,7 @@ def test_without_a_table_the_refusal_of_a_sparse_tensor_names_the_ways_out(clien
         client.create_job(name, {"w": dense.to_sparse()}, 1)
 
 
+@pytest.mark.slow  # only `tests/run all` installs JAX
 def test_rows_of_jax_come_back_as_arrays_of_jax(client, name):
     jax = pytest.importorskip("jax")
     table, ids = jax.numpy.arange(6.0).reshape(3, 2), jax.numpy.array([2, 2])

@@ -124,9 +124,19 @@ static void trainer_log(void *context, bool is_warning, const char *line)
 {
     const struct trainer *trainer = context;
     tell("worker %u %s: %s", trainer->process->number, is_warning ? "warns" : "says", line);
-    if (strstr(line, "has repeated micro-batch") != NULL) /* all gradients are reproducible */
-        broken("false warning: the periodic check of worker %u has found a difference",
+    const bool tells_of_difference = strstr(line, "has repeated micro-batch") != NULL ||
+                                     strstr(line, "does not compute what") != NULL;
+    if (tells_of_difference) /* all gradients are reproducible */
+        broken("false warning: a check of worker %u has found a difference",
                trainer->process->number);
+}
+
+/* With equal hardware, any difference ends a worker, which promise_failure() reports. */
+static bool describe_arithmetic(void *context, gf_arithmetic *arithmetic)
+{
+    (void)context;
+    arithmetic->hardware = "simulated";
+    return true;
 }
 
 static bool are_zeros(const float *means)
@@ -202,6 +212,20 @@ static void train(struct trainer *trainer, float *numbers, float *means)
     }
 }
 
+static void give_last_witness(struct trainer *trainer, float *numbers)
+{
+    uint64_t step;
+    uint32_t index;
+    if (!gf_loop_begin_last_witness(trainer->loop, &step))
+        return;
+    promise_state(trainer, step);
+    while (gf_loop_next_microbatch(trainer->loop, &index)) {
+        for (uint64_t i = 0, n = world.elements; i < n; i++)
+            numbers[i] = (float)gradient_of(trainer->state->weights[i], index);
+        push_gradient(trainer, step, index, numbers);
+    }
+}
+
 static void *trainer_main(void *data)
 {
     struct trainer *trainer = data;
@@ -220,6 +244,7 @@ static void *trainer_main(void *data)
                                .no_determinism_check =
                                    !world.checks_determinism || any_below(2) == 0,
                                .log = trainer_log,
+                               .describe_arithmetic = describe_arithmetic,
                                .context = trainer};
     gf_client *client = trainer_connect();
     gf_error error;
@@ -228,6 +253,7 @@ static void *trainer_main(void *data)
         if (any_below(4) != 0)
             gf_loop_set_mean_memory(trainer->loop, (void *[]){means});
         train(trainer, numbers, means);
+        give_last_witness(trainer, numbers);
         trainer->has_result =
             gf_loop_error(trainer->loop, &error) == GF_OK && !gf_loop_has_left(trainer->loop);
     }

@@ -355,7 +355,7 @@ static void save_checkpoint(struct elastic_sim *sim, int i)
     uint32_t words[PIECE_WORDS_MAX];
     for (uint32_t index = 0; index < PIECES; index++)
         names[index] = make_piece(w->step, index, words);
-    const struct save_offer save = {"job", w->step, w->step + 1, names, PIECES};
+    const struct save_offer save = {"job", w->step, w->step + 1, names, PIECES, NULL};
     rig_forget(&sim->rig);
     rig_step(&sim->rig,
              (struct event){.kind = EVENT_SAVE, .peer = &sim->rig.peers[i], .save = &save});

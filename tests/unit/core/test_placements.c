@@ -95,7 +95,7 @@ static struct rig_reply *list_checkpoints(struct large_job *job)
 {
     static struct blob_name names[LIMIT_BLOBS];
     const size_t n = CHECKPOINT_MODELS * job->model_bytes / BLOB_BYTES;
-    const struct save_offer save = {"job", 0, 1, names, n};
+    const struct save_offer save = {"job", 0, 1, names, n, NULL};
     for (size_t i = 0; i < n; i++)
         names[i] = (struct blob_name){.hash = i, .bytes = BLOB_BYTES};
     rig_step(&job->rig,

@@ -8,7 +8,8 @@ import json
 import re
 import zlib
 from collections.abc import Mapping, Sequence
-from typing import Any
+from contextlib import AbstractContextManager
+from typing import Any, Protocol
 
 from gradfold import errors
 from gradfold._client.trees import Tree
@@ -59,12 +60,24 @@ def newer_job(job: str | None) -> errors.AlreadyExists:
     )
 
 
+class Variation(Protocol):
+    def applied(self, number: int, weight_bits: int, seed: int) -> AbstractContextManager[None]:
+        """Varies one micro-batch, as gf_variation says. seed: 0 keeps the usual seeds."""
+
+
 class Adapter:
     """Stores the state as it is, and accepts only equal settings.
 
     Attributes:
         uncompared: The keys of the stored state whose values may differ between workers.
+        variation: Lets the loop measure the rounding of a micro-batch. None: it cannot.
+        kernel_options: The program's choices that change its rounding, and may differ by worker.
+        exits_after_leave: The program raises SystemExit when its worker has left.
     """
+
+    variation: Variation | None = None
+    kernel_options: object = None
+    exits_after_leave = False
 
     def __init__(self, job: str | None, state: dict[Any, Tree], uncompared: Sequence[str]) -> None:
         self.job, self.state, self.uncompared = job, state, uncompared
