@@ -116,3 +116,19 @@ def test_threads_that_hold_and_drop_sums_do_not_share_memory(client, name):
 
     with concurrent.futures.ThreadPoolExecutor(rounds) as threads:
         list(threads.map(pull_often, range(rounds)))
+
+
+def test_pulled_rows_use_memory_again_only_after_the_program_has_dropped_them(client, name):
+    table = np.arange(4000 * 32, dtype=np.float32).reshape(4000, 32)
+    nodes = [gradfold.Node("t", table.shape, rows=2000)]
+    job = client.create_job(name, nodes, 1, initial={"t": table})
+
+    def pull(ids):
+        return client.pull(job, rows={"t": ids})["t"]
+
+    kept, dropped = pull(np.arange(1000))[5:], pull(np.arange(1000, 2000))
+    address = dropped.ctypes.data
+    del dropped
+    again = pull(np.arange(2000, 2990))  # a few rows fewer
+    assert again.ctypes.data == address and again.flags.writeable
+    assert (kept == table[5:1000]).all() and (again == table[2000:2990]).all()

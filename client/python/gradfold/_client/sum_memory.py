@@ -52,6 +52,7 @@ def _new_store() -> "functools.partial[None]":
 class Spares(collections.defaultdict[int, "functools.partial[None]"]):
     """For each node id of a job's part, a function that stores the memory of one dropped sum.
 
+    Rows of a table have the key `~id`.
     The first argument of the function is the node's spare place. A pull pops the memory from it,
     and a lease stores it. Both are atomic, so threads need no lock.
     """
@@ -111,6 +112,23 @@ class SparesOfClient:
 
 SparesGetter = Callable[[], Spares]  # is called only for large sums
 _Sums = tuple[Sequence[NDArray[Any]], memoryview]  # arrays, and their addresses as a C array
+
+
+def new_rows(
+    node: Node, node_id: int, shape: tuple[int, ...], spares: SparesGetter
+) -> NDArray[Any]:
+    """Makes an uninitialized array for some rows of a table.
+
+    Their number varies from pull to pull, so the memory has one of four sizes for each power of two.
+    """
+    dtype = NUMPY[node.dtype]
+    needed = math.prod(shape) * dtype.itemsize
+    if needed <= _BLOCK_BYTES_MAX:
+        return np.empty(shape, dtype)
+    unit = 1 << (needed.bit_length() - 3)
+    size = -(-needed // unit) * unit
+    (lease,), _ = _leases([spares()[~node_id]], [size], [_lease_type(size)])
+    return np.ndarray(shape, dtype, lease)
 
 
 class _Singles:

@@ -36,7 +36,7 @@ from gradfold._client.leaves import (
     refuse_sparse,
 )
 from gradfold._client.quantization import Quantized
-from gradfold._client.sum_memory import SparesGetter, SumMaker
+from gradfold._client.sum_memory import SparesGetter, SumMaker, new_rows
 from gradfold._client.sum_types import Converter, Libraries
 from gradfold._client.trees import Structure, Tree
 
@@ -328,7 +328,7 @@ class Layout:
             node, ids = self.nodes[index], asked[self.ids[index]]
             shape = ids.shape + node.shape[1:]
             if targets is None:
-                array = arrays.empty(shape, node.dtype)
+                array = new_rows(node, self.ids[index], shape, spares)
             else:
                 array = self._checked_target(targets[index], index, shape)
             sums.insert(index, array if targets is None else targets[index])
