@@ -229,7 +229,7 @@ bool buffer_may_ask(gf_client *client, const struct link *link)
 gf_buffer *buffer_new_shared(gf_client *client, struct link *link, uint64_t bytes,
                              uint32_t timeout_ms)
 {
-    gf_buffer *buffer;
+    gf_buffer *buffer = NULL;
     if (buffer_new(client, link, bytes, timeout_ms, &buffer, NULL) != GF_OK)
         return NULL;
     if (buffer->shared)

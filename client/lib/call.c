@@ -129,7 +129,7 @@ void call_disconnect(gf_client *client, struct link *link)
 void call_keep_alive(gf_client *client, struct link *link, bool keeps_alive)
 {
     pthread_mutex_lock(&client->lock);
-    link->keeps_alive = keeps_alive;
+    link->alive_until_ms = keeps_alive ? NEVER : 0;
     pthread_mutex_unlock(&client->lock);
 }
 

@@ -10,6 +10,7 @@
 #include "lib/spread_pull.h"
 #include "lib/spread_push.h"
 #include "link/clock.h"
+#include "link/keep_alive.h"
 #include "link/report.h"
 #include "link/request_queue.h"
 
@@ -17,6 +18,9 @@ enum {
     /* Unanswered waves, beside those that cover the round trip. Without a window, the connections
      * drift apart, and each sum waits for the slowest one. */
     WINDOW_WAVES = 4,
+    /* A long path is kept alive for so long after a push. A round that follows a longer pause can
+     * afford TCP's slow start. */
+    KEEP_ALIVE_MS = 60000,
     AWAIT_PUSHES_MS = 2 /* between two looks at the pushes in flight */
 };
 
@@ -119,6 +123,9 @@ static void end_push(struct spread_op *op, const gf_error *outcome)
     op->pushing.outcome = *outcome;
     list_remove(&op->entry);
     own_rounds_note_ended(&op->job->own, own_round_of(op), outcome->code);
+    link_each (link, client)
+        if (link->round_trip_ms >= LONG_PATH_MS)
+            link->alive_until_ms = clock_now_ms() + KEEP_ALIVE_MS;
     if (outcome->code == GF_OK)
         op->job->flying = op->flying;
     else

@@ -17,7 +17,7 @@ static const struct request_kind keep_alive_kind = {
 
 uint64_t keep_alive_due_ms(const struct link *link)
 {
-    if (!link->keeps_alive || link->state != LINK_READY || link->keep_alive != NULL)
+    if (link->alive_until_ms == 0 || link->state != LINK_READY || link->keep_alive != NULL)
         return NEVER;
     if (!link->has_carried_tensors)
         return NEVER;
@@ -54,6 +54,8 @@ static void keep_alive_send(struct link *link)
 
 void keep_alive_tick(struct link *link, uint64_t now_ms)
 {
+    if (now_ms >= link->alive_until_ms)
+        link->alive_until_ms = 0;
     if (now_ms < keep_alive_due_ms(link))
         return;
     link->sent_ms = now_ms; /* without memory, the next attempt comes after the usual interval */

@@ -4,7 +4,7 @@
  * and that timeout is 200 ms plus a round trip. On a long path, the next transfer then spends many
  * round trips in slow start. Only root can switch that off (net.ipv4.tcp_slow_start_after_idle).
  *
- * So a link with `keeps_alive` sends the request KeepAlive when it has been silent for 150 ms. The
+ * So until `alive_until_ms`, a link sends the request KeepAlive after 150 ms of silence. The
  * answer does the same for the server's direction. These requests are no progress, and the link
  * never connects because of them.
  *
@@ -13,6 +13,10 @@
 #pragma once
 
 #include "link/link.h"
+
+enum {
+    LONG_PATH_MS = 5 /* a shorter round trip makes slow start cheap */
+};
 
 /* When the next KeepAlive is due, or NEVER. */
 uint64_t keep_alive_due_ms(const struct link *link);

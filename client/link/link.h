@@ -131,7 +131,7 @@ struct link {
     uint32_t round_trip_ms;     /* the shortest one of this connection */
     uint64_t sent_ms;           /* when the connection last sent bytes */
     bool owes_goodbye;          /* the program has pushed: see lib/goodbye.c */
-    bool keeps_alive;           /* see link/keep_alive.h */
+    uint64_t alive_until_ms;    /* see link/keep_alive.h; 0: the link is not kept alive */
     bool has_carried_tensors;   /* this connection has sent or received a body */
     struct request *keep_alive; /* the KeepAlive request that has not ended; NULL: none */
 
