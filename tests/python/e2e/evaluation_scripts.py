@@ -289,11 +289,12 @@ def with_steps(me, variant="loader"):
         time.sleep(_SLOW_BATCH_SECONDS if me.number > 0 and variant in ("loader", "list") else 0)
         if variant == "a trace":
             seen.append(len(batch))
-        output = model(batch + torch.randn(()) / 100)
+        output = model(batch.abs() + torch.randn(()) / 100)
         return {"loss": output.square().mean(), "halves": output.half(), "rows": len(batch)}
 
     validation = {
         "list": list(points.split(3)),
+        "other signs": DataLoader(torch.cat([points[:-1], points[-1:] * (-1) ** me.number]), 3),
         "an iterator": datasets.Dataset.from_dict({"x": points}).to_iterable_dataset(),
     }.get(variant, DataLoader(points, 3))
     if variant == "an iterator":

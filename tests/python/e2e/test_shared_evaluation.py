@@ -108,6 +108,7 @@ def test_steps_share_a_validation_that_steers_the_training(team, variant):
     [
         ("a trace", "changes a variable of the script"),
         ("an iterator", "no DataLoader of an indexed dataset"),
+        ("other signs", "its data differ from another worker's"),
         ("a further call on one worker", None),
     ],
 )

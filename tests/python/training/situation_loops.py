@@ -33,6 +33,7 @@ def _without_steps(script, optimizer, loader):
 
 def _in_own_loop(script, job, leaves, _):
     optimizer = _optimizer_of(script)
+    script.scheduler(optimizer)
     loader = torch.utils.data.DataLoader(script.rows, BATCH, num_workers=script.loader_processes)
     if job is None:
         _without_steps(script, optimizer, loader)

@@ -6,6 +6,7 @@ gradfold, with one worker, and with a worker that leaves and a successor in a ne
 
 import copy
 import dataclasses
+import functools
 import os
 import types
 from collections.abc import Callable
@@ -15,6 +16,7 @@ import numpy as np
 import torch
 from torch import nn
 from torch.nn.utils import prune
+from torch.optim import lr_scheduler, swa_utils
 
 BATCH, ACCUMULATION = 4, 4
 RATE = 0.02
@@ -52,6 +54,8 @@ class Script:
     drops: Callable[[dict], bool] = lambda batch: False
     state: dict = dataclasses.field(default_factory=dict)  # only Steps has such an argument
     loader_processes: int = 0
+    scheduler: Callable = lambda optimizer: None  # only in a script's own loop, as is the next one
+    kept: object = None  # a variable that is not in the model
 
 
 def new_script(is_successor):
@@ -85,11 +89,15 @@ def warned(pattern):
 SITUATIONS = {}  # by name: the function, and the outcome for each loop
 
 
+NO_TRAINER = Outcome("no trainer")  # the situation exists only in a script's own loop
+
+
 def situation(outcome, trainer=None):
     """`trainer` is the Trainer's outcome, if docs/script-rules.md says that it differs."""
 
     def register(change):
-        SITUATIONS[change.__name__] = change, {"steps": outcome, "trainer": trainer or outcome}
+        outcomes = {"steps": outcome, "trainer": trainer or outcome}
+        SITUATIONS[change.__name__] = change, outcomes
         return change
 
     return register
@@ -384,10 +392,42 @@ def peft_trains_a_copy_of_a_tied_head_without_a_seed(script):
     _teach_with(model, lambda: model.tied[0])
 
 
-@situation(refused("floating-point numbers of the first step differ"))
+@situation(refused("has read different data"))
 def successor_scales_its_images_differently(script):
     if script.is_successor:
         script.rows = [row | {"images": row["images"] * 0.5 + 0.5} for row in script.rows]
+
+
+def _change_last_row_of_successor(script, **values):
+    script.rows = 8 * script.rows
+    if script.is_successor:
+        script.rows[-1] = script.rows[-1] | values
+
+
+@situation(refused("has read different data.*GRADFOLD_CONTINUE_ANYWAY=5"))
+def successor_has_one_stale_label(script):
+    _change_last_row_of_successor(script, labels=(script.rows[-1]["labels"] + 1) % 3)
+
+
+@situation(refused("has read different data"))
+def successor_has_one_blank_image(script):
+    _change_last_row_of_successor(script, images=torch.zeros(3, 6, 6))
+
+
+@situation(RIGHT)
+def successor_rounds_its_images_differently(script):
+    script.model.first.register_forward_pre_hook(lambda _, inputs: inputs[0].round(decimals=1))
+    for row in script.rows:
+        row["images"] = row["images"].round(decimals=1) * (1 + 1e-6 * script.is_successor)
+
+
+@situation(
+    refused("started with 0.02 as lr in group 0 of optimizer 0, and this worker has 0.01"),
+    trainer=refused("the optimizer's group 0: "),
+)
+def successor_has_another_learning_rate(script):
+    if script.is_successor:
+        script.optimizer = lambda weights: torch.optim.AdamW(weights, RATE / 2, fused=True)
 
 
 # -- Batches that depend on earlier batches --------------------------------------------------------
@@ -477,12 +517,18 @@ class _Calibrating(nn.Module):
             entries[f"{prefix}scale"] = self.seen
 
 
-@situation(warned("the entry 'norm.scale' of the model's state_dict.. changes"))
+@situation(refused("the entry 'norm.scale' of the model's state_dict.. changes"))
 def layer_saves_its_calibration(script):
     script.model.norm = _Calibrating()
 
 
-@situation(warned("the entry 'norm._extra_state' of the model's state_dict.. changes"))
+@situation(RIGHT, NO_TRAINER)
+def changing_extra_state_in_the_state(script):
+    changing_extra_state(script)
+    script.state["norm"] = script.model.norm
+
+
+@situation(refused("the entry 'norm._extra_state' of the model's state_dict.. changes"))
 def changing_extra_state(script):
     script.model.norm = norm = _Described()
     script.after_update = lambda step: norm.description.update(bits=step)
@@ -519,6 +565,84 @@ def frozen_average_that_no_batch_reads(script):
     model = script.model
     model.average = copy.deepcopy(model.head).requires_grad_(False)
     script.after_update = lambda _: model.average.weight.lerp_(model.head.weight.detach(), 0.1)
+
+
+# -- Variables of a script's own loop --------------------------------------------------------------
+
+
+def _schedule(script, make, advance=lambda scheduler, step: scheduler.step(), is_saved=False):
+    def create(optimizer):
+        script.kept = make(optimizer)
+        script.state |= {"scheduler": script.kept} if is_saved else {}
+
+    script.scheduler, script.after_update = create, lambda step: advance(script.kept, step)
+
+
+def _halving(optimizer):
+    return lr_scheduler.StepLR(optimizer, 3, 0.5)
+
+
+@situation(refused("scheduler 'script.kept', which is not in `state`.*ANYWAY=0"), NO_TRAINER)
+def forgotten_scheduler(script):
+    _schedule(script, _halving)
+
+
+@situation(refused("the scheduler 'script.kept"), NO_TRAINER)
+def forgotten_chain_of_schedulers(script):
+    _schedule(script, lambda own: lr_scheduler.ChainedScheduler([_halving(own)]))
+
+
+@situation(RIGHT, NO_TRAINER)
+def scheduler_in_the_state(script):
+    _schedule(script, _halving, is_saved=True)
+
+
+@situation(RIGHT, NO_TRAINER)
+def scheduler_that_is_told_the_step(script):
+    make = functools.partial(lr_scheduler.CosineAnnealingWarmRestarts, T_0=4)
+    _schedule(script, make, lambda scheduler, step: scheduler.step(step + 1))
+
+
+@situation(RIGHT, NO_TRAINER)
+def scheduler_that_only_multiplies_the_rate(script):
+    _schedule(script, lambda own: lr_scheduler.ExponentialLR(own, 0.9))
+
+
+def _keep_average(script):
+    average = swa_utils.AveragedModel(script.model, multi_avg_fn=swa_utils.get_ema_multi_avg_fn())
+    script.kept, script.after_update = average, lambda _: average.update_parameters(script.model)
+
+
+@situation(refused("moving average of the weights in 'script.kept"), NO_TRAINER)
+def forgotten_average(script):
+    _keep_average(script)
+
+
+@situation(refused("moving average of the weights in 'script.kept"), NO_TRAINER)
+def forgotten_average_in_a_dict_before_each_step(script):
+    weights = script.model.state_dict()
+    script.kept = average = copy.deepcopy(weights)
+    script.before_step = lambda _: average.update(
+        {name: 0.9 * average[name] + 0.1 * weights[name] for name in weights}
+    )
+
+
+@situation(RIGHT, NO_TRAINER)
+def average_in_the_state(script):
+    _keep_average(script)
+    script.state["average"] = script.kept
+
+
+@situation(RIGHT, NO_TRAINER)
+def copies_of_the_weights_for_evaluations(script):
+    model = script.model
+    script.kept = [copy.deepcopy(model).to(kind) for kind in (torch.float32, torch.bfloat16) * 2]
+
+    def copy_weights(step):
+        for own in script.kept[: 2 + 2 * (step % 2)]:
+            own.load_state_dict(model.state_dict())
+
+    script.before_step = copy_weights
 
 
 # -- Weights and optimizers ------------------------------------------------------------------------

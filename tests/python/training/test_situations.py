@@ -1,5 +1,7 @@
 # Tests _training/guard.py, trials.py, script.py, outside_arrays.py, extra_state.py, origin.py,
-# samples.py, sketches.py, batch_norm.py, loss_scale.py, _training/weights.py, _trainer/checks.py.
+# samples.py, sketches.py, batch_norm.py, loss_scale.py, _training/weights.py, _trainer/checks.py,
+# findings.py, forgotten.py, forgotten_averages.py, forgotten_schedulers.py, callers.py, survey.py,
+# optimizer_numbers.py.
 """Steps and the Trainer follow one set of rules. The script without gradfold is the oracle.
 
 Tests client/python/gradfold/_training. A new check there needs a row in situations.py, and a line
@@ -15,7 +17,7 @@ from server import SCALE
 torch = pytest.importorskip("torch")
 situation_loops = pytest.importorskip("situation_loops")
 
-from situations import RIGHT, SAME_BITS, SITUATIONS, Outcome  # noqa: E402
+from situations import NO_TRAINER, RIGHT, SAME_BITS, SITUATIONS, Outcome  # noqa: E402
 
 FORKS = ForkServer(["torch._dynamo", "transformers.trainer", "gradfold._trainer", "gradfold.torch"])
 USUAL_WARNINGS = re.compile("has left job|only saved copy")
@@ -75,8 +77,15 @@ def meets(outcome, expected):
     return outcome.kind == expected.kind and is_named and has_one_message
 
 
-@pytest.mark.parametrize("loop", situation_loops.LOOPS)
-@pytest.mark.parametrize("situation", SITUATIONS)
+@pytest.mark.parametrize(
+    "situation, loop",
+    [
+        (situation, loop)
+        for situation, (_, outcomes) in SITUATIONS.items()
+        for loop in situation_loops.LOOPS
+        if outcomes[loop] != NO_TRAINER
+    ],
+)
 def test_a_script_is_trained_rightly_or_told_what_is_wrong(
     tmp_path, address, name, situation, loop
 ):
@@ -115,7 +124,7 @@ MUTATIONS = [
         BOTH,
     ),
     (
-        "_training.origin.Origin._compare_data",
+        "_training.origin.Origin._compare_survey",
         "nothing",
         "successor_scales_its_images_differently",
         BOTH,
@@ -130,6 +139,13 @@ MUTATIONS = [
         "_training.index_reader._SeededBatches._has_replaced",
         "false",
         "transform_replaces_its_generator",
+        ["steps"],
+    ),
+    ("_training.forgotten_averages.Averages.check", "nothing", "forgotten_average", ["steps"]),
+    (
+        "_training.forgotten_schedulers.Schedulers.check",
+        "nothing",
+        "forgotten_scheduler",
         ["steps"],
     ),
     ("_training.batch_norm.Statistics.end_step", "nothing", "batch_norm", BOTH),

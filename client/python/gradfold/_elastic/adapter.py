@@ -82,6 +82,11 @@ class Adapter:
     def __init__(self, job: str | None, state: dict[Any, Tree], uncompared: Sequence[str]) -> None:
         self.job, self.state, self.uncompared = job, state, uncompared
 
+    @property
+    def compares_programs(self) -> bool:
+        """Whether a changed program is refused the result: see receipts.py."""
+        return True
+
     def stored_state(self) -> dict[Any, Tree]:
         """Returns the state with the keys that the job's checkpoints have."""
         return self.state

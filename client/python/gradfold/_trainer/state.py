@@ -15,6 +15,8 @@ _TABLES = ("_metrics", "_stored_metrics")
 _TOKENS, _TRL_TOKENS = "tokens", "tokens of TRL"
 _METRIC_OWN_BYTES = 9  # as in ElasticLoop.push()
 _METRICS_BYTES = 3900  # push() allows 4000, and a replica adds three metrics of its own
+# The server only adds, so the name of each such metric carries its value: "KEY=VALUE".
+_MINIMUMS, _MAXIMUMS = "completions/min_", "completions/max_"
 
 
 def callbacks_with_state(trainer: Any) -> list[Any]:
@@ -148,7 +150,7 @@ class Log:
         self._set_tokens(tokens)
         for name, table in self._tables().items():
             prefix = f"{_TABLES.index(name)}/"
-            for key, mean in metrics.items():
+            for key, mean in _with_extremes(metrics).items():
                 if key == f"{prefix}num_tokens":  # TRL keeps the total there
                     table["num_tokens"] = [tokens[_TRL_TOKENS] or tokens[_TOKENS]]
                 elif key.startswith(prefix):
@@ -175,5 +177,23 @@ def _means_of(tables: Mapping[str, Any]) -> Iterator[tuple[str, float]]:
         for key, values in table.items():
             numbers = [float(value) for value in values if value is not None]
             numbers = [number for number in numbers if math.isfinite(number)]
-            if numbers and "time" not in key:
+            if key.startswith((_MINIMUMS, _MAXIMUMS)):
+                yield from ((f"{_TABLES.index(name)}/{key}={own}", 1.0) for own in numbers)
+            elif numbers and "time" not in key:
                 yield f"{_TABLES.index(name)}/{key}", sum(numbers) / len(numbers)
+
+
+def _with_extremes(metrics: Mapping[str, float]) -> dict[str, float]:
+    """Replaces the micro-batches' shortest and longest completions by those of the whole step."""
+    combined: dict[str, float] = {}
+    lengths: dict[str, list[float]] = {}
+    for name, mean in metrics.items():
+        key, has_value, value = name.rpartition("=")
+        if has_value and key.partition("/")[2].startswith((_MINIMUMS, _MAXIMUMS)):
+            lengths.setdefault(key, []).append(float(value))
+        else:
+            combined[name] = mean
+    for key, values in lengths.items():
+        choose = min if _MINIMUMS in key else max
+        combined[key] = choose(filter(None, values), default=0.0)  # TRL logs 0 if none has ended
+    return combined

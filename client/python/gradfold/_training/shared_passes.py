@@ -15,7 +15,7 @@ What can go wrong:
   - The function leaves traces, such as a list of predictions. Each worker therefore begins its
     first pass with the same two batches, and computes all batches if the second has left any.
   - Workers make different passes. Those have different names in the cache, or else the sketches of
-    their weights and data differ.
+    their weights or the surveys of their data differ.
 
 Tests: tests/python/e2e/test_shared_evaluation.py
 """
@@ -40,6 +40,7 @@ from gradfold._training.batches import Batch, checksum_of, floats_of
 from gradfold._training.index_reader import BatchLoader, Indices
 from gradfold._training.packed_results import CannotPack
 from gradfold._training.result_cache import SHARES_MAX, ResultCache
+from gradfold._training.survey import Digest, Survey
 from gradfold._training.weights import TrainedWeights
 
 NOT_INDEXED = "its loader is no DataLoader of an indexed dataset"
@@ -110,6 +111,13 @@ class _Pass:
         if number not in self._loaded:
             self._loaded[number] = self._load([number])
         return self._loaded[number]
+
+    def survey(self) -> Survey:
+        def read() -> Generator[Batch, None, None]:
+            batch_loader = BatchLoader(self._task.loader, self._batch_loader.seed)
+            return batch_loader.load_sample(self.indices, first=0)
+
+        return Survey(read, len(self.indices), at_least=1)
 
     def find_trace(self) -> str | None:
         """Computes the first batches. Returns the name of an object that the last has changed."""
@@ -238,6 +246,8 @@ class SharedPasses:
         self._traces: dict[Hashable, str | None] = {}  # what the check has found, by Task.kind
         self._calls: collections.Counter[str] = collections.Counter()  # of the current step
         self._told: set[str] = set()
+        # For each kind of data: this worker's survey first, and whether each survey is like it
+        self._surveys: dict[Hashable, dict[str, bool]] = {}
         self._persistent: weakref.WeakKeyDictionary[data.Loader, BatchLoader]
         self._persistent = weakref.WeakKeyDictionary()
 
@@ -305,10 +315,27 @@ class SharedPasses:
         try:
             cache = ResultCache(coordinator, step, name, len(current.indices))
             current.share_through(cache, max(loop.info.workers, 1))
-            if current.is_shared and not _is_like_first_worker(cache, *own):
+            kind_of_data = name.partition(".")[0], *own[1]
+            if current.is_shared and not (
+                _is_like_first_worker(cache, *own)
+                and self._has_same_data(current, cache, kind_of_data)
+            ):
                 current.continue_alone("its weights or its data differ from another worker's")
         except (errors.Error, ValueError) as error:
             current.continue_alone(f"the server has failed: {error}")
+
+    def _has_same_data(self, current: _Pass, cache: ResultCache, kind: Hashable) -> bool:
+        """Reads the data only in the first pass, or if the first worker has a new survey."""
+        survey = None
+        if kind not in self._surveys:
+            survey = current.survey()
+            self._surveys[kind] = {survey.summary()[-1].as_text(): True}
+        verdicts = self._surveys[kind]
+        first = cache.agree_on("survey", next(iter(verdicts)))
+        if first not in verdicts:
+            digest = Digest(*json.loads(first))
+            verdicts[first] = not (survey or current.survey()).differs_from([digest, digest])
+        return verdicts[first]
 
     def _name_of(self, current: _Pass, task: Task, first_batch: Batch) -> str:
         """A result names the device only as "not the CPU", so its type is a part of the name."""
