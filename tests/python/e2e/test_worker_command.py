@@ -48,14 +48,16 @@ TRAINS = """
 import hashlib, os, random, sys, time
 import numpy, torch, transformers
 
+FACTOR, WAIT_AT = float(os.environ.get("FACTOR", 1)), int(os.environ.get("WAIT_AT", 3))
+
 class Model(torch.nn.Linear):
     def forward(self, x, labels):
-        return {"loss": (super().forward(x) - labels).square().mean()}
+        return {"loss": (super().forward(x) - labels).square().mean() * FACTOR}
 
 class Wait(transformers.TrainerCallback):
     def on_step_end(self, args, state, control, **_):
         print("step", state.global_step, flush=True)
-        while state.global_step == 3 and not os.path.exists(sys.argv[2]):
+        while state.global_step == WAIT_AT and not os.path.exists(sys.argv[2]):
             time.sleep(0.02)
 
 model = Model(4, 1)
@@ -418,15 +420,18 @@ def test_the_command_for_local_steps_reaches_the_trainer_and_further_machines(st
 
 
 @pytest.mark.slow
-def test_a_trainer_saves_its_step_at_sigterm(start, tmp_path):
+@pytest.mark.parametrize("step", ["3", "4"], ids=["within an epoch", "at its end"])
+def test_a_trainer_saves_its_step_and_a_witness_at_sigterm(start, tmp_path, step):
     words = "--checkpoint-every", "1000", "python", "trains.py", "out", "go"
-    command = start(*words)
-    command.wait_for("step 3")
+    command = start(*words, WAIT_AT=step)
+    command.wait_for(f"step {step}")
     command.process.terminate()
     command.wait_for("the workers will exit")
     (tmp_path / "go").touch()
     assert command.status() == 143 and "weights" not in command.output()
     steps = re.findall(r"^step (\d+)", command.output(), re.M)[-1]
+    changed = start(*words, FACTOR="1.1")
+    assert changed.status() == 1 and f"ANYWAY={steps}" in changed.output()
     resumed = start(*words)
     assert resumed.status() == 0 and f"checkpoint of step {steps}" in resumed.output()
 
