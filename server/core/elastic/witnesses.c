@@ -73,19 +73,25 @@ void witness_note_arithmetic(struct elastic_job *elastic, const struct claim_off
     note_trait(&elastic->libraries, claim->libraries, step);
 }
 
+/* A server that is not the coordinator may have an older checkpoint, or none. */
+static uint64_t newest_saved_step(const struct elastic_job *elastic)
+{
+    return most(elastic->checkpoints.current.step, elastic->saved_step);
+}
+
 uint64_t dispute_after(const struct elastic_job *elastic, const struct claim_offer *claim)
 {
     const uint64_t until = elastic->disputed_until;
     if (claim->is_dispute)
         return most(claim->step, elastic_job_steps_done(elastic)) + STEPS_AFTER_DISPUTE;
-    const bool is_accepted =
-        claim->has_accepted_step && claim->accepted_step == elastic->checkpoints.current.step;
+    const bool is_accepted = claim->has_accepted_step && claim->accepted_step <= until &&
+                             claim->accepted_step >= elastic->checkpoints.current.step;
     return is_accepted || claim->step > until ? 0 : until;
 }
 
 void dispute_describe(const struct elastic_job *elastic, struct error *why)
 {
-    const uint64_t step = elastic->checkpoints.current.step;
+    const uint64_t step = newest_saved_step(elastic);
     error_set(why, CODE_CONFLICT,
               "the job has stopped, because its gradients could not be reproduced. See the log of "
               "the worker that found it. To continue from step %" PRIu64

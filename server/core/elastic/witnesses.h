@@ -6,7 +6,8 @@
  * - Workers compare gradients more leniently if their hardware or libraries differ. So the
  *   coordinator notes until which step that has been the case.
  * - A *dispute* stops the job, after a worker has found that its gradients differ grossly from the
- *   job's. All claims are then refused, until one accepts the step of the checkpoint. */
+ *   job's. It tells each server, which then refuses all claims until one accepts the step of the
+ *   job's checkpoint. */
 #pragma once
 
 #include "core/elastic/elastic_job.h"

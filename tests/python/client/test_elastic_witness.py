@@ -276,6 +276,31 @@ def test_two_gross_differences_stop_the_job_until_the_user_accepts(tmp_path, mon
         assert gradfold.read_checkpoint(client, "job").step == 20
 
 
+@pytest.mark.parametrize("survivor", [0, 1])
+def test_no_failover_gets_around_a_dispute(monkeypatch, survivor):
+    """The servers of members end with their workers, so any of them may be the last one."""
+    with contextlib.ExitStack() as stack:
+        one, other = Server(), Server()
+        for server in one, other:
+            stack.callback(server.start().kill)
+        with connect(one, other) as client:
+            workers = [Worker(client, "job"), Worker(client, "job", faulty_from(5, 1.5))]
+            assert [type(error) for error in take_turns(workers)] == [gradfold.Conflict] * 2
+            checkpoint = gradfold.read_checkpoint(client, "job", allow_older=True)
+        refusal = pytest.raises(gradfold.Conflict, match="has stopped")
+        with connect([one, other][survivor]) as client, refusal:
+            Worker(client, "job")
+        monkeypatch.setenv("GRADFOLD_CONTINUE_ANYWAY", str(checkpoint.step))
+        with connect(one, other) as client:
+            worker = Worker(client, "job")
+            with worker.loop:
+                for step in worker.loop.steps(20):
+                    worker.compute(step)
+                    if step == checkpoint.step:
+                        [one, other][1 - survivor].kill()
+            assert gradfold.read_checkpoint(client, "job").step == 20
+
+
 @pytest.mark.parametrize(
     "change", [faulty_from(5, 1.01), faulty_from(8, 1.5, 8)], ids=["small", "only once"]
 )
