@@ -111,7 +111,8 @@ static enum verdict take_first(struct recomputation *r, const struct layout *lay
     r->apart = fingerprint_distance(&r->first, weight, &of_job->fingerprint, of_job->weight);
     if (is_explained(r, own, can_vary))
         return VERDICT_TOLERATED;
-    const bool can_measure = can_vary || of_job->has_same_hardware;
+    const bool can_measure =
+        (can_vary || of_job->has_same_hardware) && !of_job->has_other_precision;
     return of_job->has_same_libraries && can_measure ? VERDICT_OPEN : VERDICT_UNCLEAR;
 }
 

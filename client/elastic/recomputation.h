@@ -10,6 +10,7 @@
  *
  * A false refusal loses work, too. So the verdict stays unclear
  *   - if a library has another version,
+ *   - if only one side computes in 16 bits, because repeats miss most of that rounding,
  *   - on other hardware, if the program cannot vary its weights,
  *   - on another kind of GPU, if the result depends on the seeds, which give other numbers there. */
 #pragma once
@@ -24,6 +25,7 @@ struct reference {
     bool has_same_hardware;
     bool has_same_libraries;
     bool may_have_device;
+    bool has_other_precision;
     bool is_strict; /* with the same kernels, less than a gross difference is a fault */
 };
 

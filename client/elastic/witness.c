@@ -240,6 +240,7 @@ static void take_reference(gf_loop *loop, const struct witness *witness)
         .has_same_libraries =
             is_known && arithmetic_other_library(own, &witness->arithmetic, &(int){0}) == NULL,
         .may_have_device = witness->arithmetic.has_device,
+        .has_other_precision = witness->arithmetic.has_16_bits != own->has_16_bits,
         .is_strict = !loop->check.has_contributed};
 }
 

@@ -46,8 +46,9 @@ struct arithmetic_hashes arithmetic_hash(const struct arithmetic *arithmetic)
 {
     if (arithmetic->hardware == 0)
         return (struct arithmetic_hashes){0};
+    /* Between two workers, another precision counts as other libraries, which allow no verdict. */
     return (struct arithmetic_hashes){arithmetic->hardware ^ (arithmetic->has_16_bits ? 2 : 0),
-                                      hash_text(arithmetic->libraries, 0)};
+                                      hash_text(arithmetic->libraries, arithmetic->has_16_bits)};
 }
 
 static const char *next_word(const char *word)

@@ -33,7 +33,7 @@ def test_a_variation_is_small_and_is_undone_also_after_an_error(dtype, weight_bi
     assert all(map(torch.equal, bits(model), before_bits))
 
 
-def train(name, is_second, dropout=0.0, bfloat16=False, threads=1, smoothing=0.0, factor=1):
+def train(name, is_second, dropout=0, bfloat16=False, threads=1, smoothing=0, factor=1, shift=0):
     """The first worker leaves after step 5. The options of the second may differ."""
     torch.manual_seed(0)
     inputs = torch.randn(256, 8)
@@ -48,7 +48,7 @@ def train(name, is_second, dropout=0.0, bfloat16=False, threads=1, smoothing=0.0
             torch.rand(threads - 1)  # other hardware draws other masks
             with torch.autocast("cpu", torch.bfloat16, enabled=bfloat16):
                 loss = torch.nn.functional.cross_entropy(
-                    model(x), labels, label_smoothing=smoothing
+                    model(x) + shift, labels, label_smoothing=smoothing
                 )
             steps.backward(loss * factor)
         optimizer.step()
@@ -62,6 +62,8 @@ def train(name, is_second, dropout=0.0, bfloat16=False, threads=1, smoothing=0.0
         ({}, {}, True),
         ({}, {"bfloat16": True}, True),
         ({"bfloat16": True}, {"bfloat16": False}, True),
+        ({"bfloat16": True, "shift": 100}, {"bfloat16": False}, True),  # as the logits of GPT-2
+        ({"shift": 100}, {"bfloat16": True}, True),
         ({"dropout": 0.3}, {"threads": 2}, True),
         ({"dropout": 0.3}, {"threads": 2, "factor": 3}, False),
         ({"dropout": 0.3}, {"smoothing": 0.01}, False),
