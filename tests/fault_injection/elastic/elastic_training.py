@@ -120,6 +120,8 @@ def work(plan, address, token, seconds, is_local, io_threads, is_tight, finished
         checkpoint_every=plan.checkpoint_every,
         rounding=plan.rounding,
     )
+    if plan.drifts:  # on equal hardware, the signature would be refused as a fault
+        loop._adapter.kernel_options = os.getpid()
     signal.signal(signal.SIGTERM, lambda *_: loop.leave())
     last_steps = {}
     for step in loop.steps(plan.steps):
