@@ -1,10 +1,11 @@
-# Tests _elastic/receipts.py, program.py, override.py.
+# Tests _elastic/receipts.py, exit_status.py, program.py, override.py.
 """A finished job's result goes only to the program that has succeeded with it."""
 
 import os
 import shutil
 import subprocess
 import sys
+import textwrap
 
 import pytest
 import server
@@ -83,9 +84,38 @@ def test_an_unchanged_command_gets_the_result_in_another_directory(project):
     assert project.run() == "weight 1.0"
 
 
-@pytest.mark.parametrize("typo", ["prnt()", "sys.exit(1)"])
-def test_the_code_that_saves_can_be_repaired(project, typo):
-    project.write(train=SCRIPT + typo)
+def in_main(last_line, call):
+    body = textwrap.indent(SCRIPT + last_line, "    ")
+    return f"import sys\ndef main():{body}\n{call}"
+
+
+SUCCESSES = {
+    "exit": SCRIPT + "sys.exit(0)",
+    "caught exit": SCRIPT + "try: sys.exit(1)\nexcept SystemExit: pass",
+    "main": in_main("return 1", "main()"),
+    "main without a result": in_main("", "sys.exit(main())"),
+    "main with 0": in_main("return 0", "raise SystemExit(main())"),
+}
+FAILURES = {
+    "typo": SCRIPT + "prnt()",
+    "exit": SCRIPT + "sys.exit(1)",
+    "raise": SCRIPT + "raise SystemExit('the disk is full')",
+    "main with 1": in_main("return 1", "sys.exit(main())"),
+    "main with a choice": in_main("return 1 if state else 0", "sys.exit(main())"),
+    "after main": in_main("", "main()\nraise SystemExit(1)"),
+}
+
+
+@pytest.mark.parametrize("ending", SUCCESSES)
+def test_each_usual_way_to_succeed_counts(project, ending):
+    project.write(train=SUCCESSES[ending])
+    assert project.run() == "weight 1.0"
+    assert "differs in its arguments" in project.run("--rate=2")
+
+
+@pytest.mark.parametrize("ending", FAILURES)
+def test_the_code_that_saves_can_be_repaired(project, ending):
+    project.write(train=FAILURES[ending])
     assert project.run().startswith("failed")
     project.write(train=SCRIPT)
     assert project.run() == project.run() == "weight 1.0"

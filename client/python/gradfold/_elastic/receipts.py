@@ -13,22 +13,20 @@ or read never fails a program.
 Tests: tests/python/e2e/test_changed_programs.py
 """
 
-import atexit
 import contextlib
 import dataclasses
 import json
 import os
-import sys
 import time
 import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from _gradfold_startup import patches, worker_command
+from _gradfold_startup import worker_command
 from gradfold import errors
 from gradfold._client.client import Client
 from gradfold._client.job import Node, Part
-from gradfold._elastic import override, program
+from gradfold._elastic import exit_status, override, program
 
 Connect = Callable[..., Client]  # takes the address and the timeouts of `Client`
 
@@ -114,21 +112,8 @@ def _store(receipts: list[tuple[Receipt, Connect]]) -> None:
                 continue
 
 
-def _store_at_success() -> None:
-    """Python tells no function of `atexit` the status, so sys.exit() is watched."""
-    statuses = []
-
-    def note_status(status: object = None, /) -> None:
-        statuses.append(status)
-        original(status)
-
-    def store() -> None:
-        has_exception = hasattr(sys, "last_value")  # Python has printed an uncaught one
-        if not has_exception and not any(statuses[-1:]):
-            _store([(own, connect) for pid, own, connect in _pending[::-1] if pid == os.getpid()])
-
-    original = patches.wrap(sys, "exit", note_status)
-    atexit.register(store)
+def _store_pending() -> None:
+    _store([(own, connect) for pid, own, connect in _pending[::-1] if pid == os.getpid()])
 
 
 def prepare(receipt: Receipt, connect: Connect) -> None:
@@ -137,7 +122,7 @@ def prepare(receipt: Receipt, connect: Connect) -> None:
     if worker_command.report_text(f"{_REPORT}.{receipt.result.run}", text):
         return
     if not _pending:
-        _store_at_success()
+        exit_status.call_at_success(_store_pending)
     _pending.append((os.getpid(), receipt, connect))
 
 
