@@ -119,7 +119,7 @@ def new_rows(
 ) -> NDArray[Any]:
     """Makes an uninitialized array for some rows of a table.
 
-    Their number varies from pull to pull, so the memory has one of four sizes for each power of two.
+    Their number varies between pulls, so the memory has one of four sizes for each power of two.
     """
     dtype = NUMPY[node.dtype]
     needed = math.prod(shape) * dtype.itemsize
