@@ -72,6 +72,25 @@ def test_a_row_that_the_training_never_reads_may_be_broken():
     assert train(*new_steps(Broken()), 4)[-1] == 3
 
 
+def test_a_number_that_moves_toward_a_bias_is_no_average_of_it():
+    steps, loss_of, optimizer = new_steps()
+    countdown = torch.tensor([100.0])
+    for _ in steps.until(5):
+        for rows in steps.batches():
+            steps.backward(loss_of(rows))
+        optimizer.step()
+        countdown -= 1
+    assert countdown <= 95  # the checks repeat a step
+
+
+def test_an_optimizer_may_keep_a_counter_beside_its_moments():
+    model = torch.nn.Linear(8, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.001)
+    optimizer.state["calls"] = torch.ones(1)
+    steps = Steps(model, batches(), 2, {"optimizer": optimizer})
+    assert train(steps, lambda rows: model(rows.float()).sum(), optimizer, 2)[-1] == 1
+
+
 def train_with_forgotten_scheduler(epochs):
     steps, loss_of, optimizer = new_steps()
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2)

@@ -17,7 +17,9 @@ from gradfold._training.findings import Findings
 from gradfold._training.samples import Sample, is_plain_tensor, sample_of
 from gradfold._training.script import Path, Script, path_text
 
-_PROBES, _PROBE_ELEMENTS_MIN = 2, 8  # the weights whose averages are looked for
+_PROBES = 2  # the weights whose averages are looked for
+# A shorter array may move straight toward a weight by chance, and a single number often does.
+_ELEMENTS_MIN, _ELEMENTS_PREFERRED = 4, 8
 _ARRAYS_MAX = 32
 _DEVIATION = 0.01  # from the straight way, as a fraction of the move
 
@@ -37,8 +39,8 @@ def _probes_of(model: torch.nn.Module) -> list[torch.Tensor]:
         weight.shape for weight in filter(is_plain_tensor, model.parameters())
     )
     weights = [own for own in model.parameters() if own.requires_grad and is_plain_tensor(own)]
-    weights.sort(key=lambda own: (own.numel() < _PROBE_ELEMENTS_MIN, counts[own.shape]))
-    return list(weights[:_PROBES])
+    weights.sort(key=lambda own: (own.numel() < _ELEMENTS_PREFERRED, counts[own.shape]))
+    return [own for own in weights if own.numel() >= _ELEMENTS_MIN][:_PROBES]
 
 
 def _has_moved_toward(old: _Values, new: _Values, weight: _Values, rounding: float) -> bool:

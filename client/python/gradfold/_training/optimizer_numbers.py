@@ -38,7 +38,8 @@ def _as_number(value: object) -> object:
 
 def _numbers_of(optimizer: torch.optim.Optimizer) -> _Groups:
     """Returns none if the script has loaded its own checkpoint, which may be of any step."""
-    if any(moments and float(moments.get("step", 1)) > 0 for moments in optimizer.state.values()):
+    of_weights = (own for own in optimizer.state.values() if isinstance(own, dict) and own)
+    if any(float(moments.get("step", 1)) > 0 for moments in of_weights):
         return []
     groups = []
     for group in optimizer.param_groups:
