@@ -191,6 +191,8 @@ void logging_reply(struct server *s, const struct reply *reply)
 {
     if (reply->error.code != CODE_OK)
         logging_event(s, reply);
+    else if (s->history && reply->request == EVENT_CREATE_JOB && reply->created)
+        history_note_creation(s->history, reply->part);
     if (!s->log)
         return;
     if (reply->error.code != CODE_OK)

@@ -90,7 +90,7 @@ static bool make_core(struct server *s)
         core.records = true;
     }
     s->core = core_new(&core);
-    s->history = o->serves_http ? history_new() : NULL;
+    s->history = o->serves_http ? history_new(s->core) : NULL;
     return s->core && (s->history || !o->serves_http);
 }
 
@@ -140,9 +140,19 @@ static void make_handles(struct server *s)
     s->handles = 6;
 }
 
+static void review_history(struct server *s, bool is_last)
+{
+    if (!s->history || !s->core)
+        return;
+    uv_mutex_lock(&s->mutex);
+    history_review(s->history, server_now_ms(), is_last);
+    uv_mutex_unlock(&s->mutex);
+}
+
 static void free_parts(struct server *s)
 {
     writers_stop(s);
+    review_history(s, true);
     loops_free(s);
     core_free(s->core);
     history_free(s->history);
@@ -255,7 +265,7 @@ static enum code start_store(struct server *s, struct error *error)
     s->id = s->restored.server_id;
     logging_state(s, &s->restored, server_now_ms() - start_ms);
     if (s->history)
-        history_open(s->history, o->state_dir, s->core, &s->mutex);
+        history_open(s->history, o->state_dir, &s->mutex);
     return code;
 }
 
@@ -267,6 +277,7 @@ static enum code start_admin(struct server *s, struct error *error)
         .fill = server_numbers,
         .context = s,
         .history = s->history,
+        .workers_address = s->options->n_listen > 0 ? &s->listen[0] : NULL,
         .log = s->log,
         .credentials = s->handshakes.credentials,
         .authenticator = s->handshakes.authenticator,
@@ -368,11 +379,7 @@ static void server_on_second(uv_timer_t *timer)
         writers_check_directory(s);
     writers_write_records(s->loops);
     log_count(s->log);
-    if (!s->history)
-        return;
-    uv_mutex_lock(&s->mutex);
-    history_note_missing(s->history, s->core, server_now_ms());
-    uv_mutex_unlock(&s->mutex);
+    review_history(s, false);
 }
 
 enum code server_start(struct server *s, struct error *error)

@@ -119,6 +119,18 @@ static json_t *ask_for_jobs(struct dashboard *dashboard, json_t *answers[static 
     return members;
 }
 
+/* As workers get it in GRADFOLD_SERVER. */
+static json_t *list_of_addresses(const struct http_clients *http)
+{
+    json_t *list = json_string("");
+    for (size_t i = 0; list != NULL && i < http->n && !http->one[i].is_member; i++) {
+        json_auto_t *before = list;
+        list = json_sprintf("%s%s%s", json_string_value(before), i > 0 ? "," : "",
+                            http->one[i].address);
+    }
+    return list;
+}
+
 static json_t *get_all_jobs(struct dashboard *dashboard)
 {
     json_t *answers[SERVERS_MAX] = {NULL};
@@ -126,14 +138,19 @@ static json_t *get_all_jobs(struct dashboard *dashboard)
     json_auto_t *found = json_object();
     json_auto_t *jobs = json_array();
     json_auto_t *errors = json_array();
+    json_auto_t *only = NULL;
     bool has_answer = false;
     const char *key;
     json_t *job;
     for (size_t i = 0; i < dashboard->http.n; i++) {
         json_auto_t *answer = answers[i];
         const json_t *listed = json_object_get(answer, "jobs");
-        for (size_t at = 0; at < json_array_size(listed); at++)
+        for (size_t at = 0; at < json_array_size(listed); at++) {
+            job_note_server(json_array_get(listed, at), dashboard->http.one[i].address);
             job_add(found, json_array_get(listed, at), false);
+        }
+        if (only == NULL)
+            only = json_incref(json_object_get(answer, "only"));
         if (answer == NULL && !dashboard->http.one[i].is_member)
             json_array_append_new(errors, json_string(dashboard->http.one[i].error));
         has_answer = has_answer || answer != NULL;
@@ -144,8 +161,9 @@ static json_t *get_all_jobs(struct dashboard *dashboard)
     {
         json_array_append(jobs, job);
     }
-    return json_pack("{s:O, s:O, s:O*}", "jobs", jobs, "errors", errors, "members",
-                     json_array_size(members) > 0 ? members : NULL);
+    return json_pack("{s:O, s:O, s:O*, s:O*, s:o}", "jobs", jobs, "errors", errors, "members",
+                     json_array_size(members) > 0 ? members : NULL, "only", only, "address",
+                     list_of_addresses(&dashboard->http));
 }
 
 static json_t *get_one_job(struct dashboard *dashboard, const char *url, const char *nodes)
@@ -158,6 +176,7 @@ static json_t *get_one_job(struct dashboard *dashboard, const char *url, const c
         snprintf(path, sizeof path, "%s?nodes=%llu", url, strtoull(nodes, NULL, 10));
     for (size_t i = 0; i < dashboard->http.n; i++) {
         json_auto_t *answer = ask_server(dashboard, i, path);
+        job_note_server(answer, dashboard->http.one[i].address);
         if (answer != NULL)
             job_add(found, answer, false);
     }
@@ -208,9 +227,12 @@ static bool is_job_path(const char *url, bool *rounds)
     if (strncmp(url, before, sizeof before - 1) != 0)
         return false;
     const char *name = url + sizeof before - 1;
+    const bool is_marked = name[0] == '~'; /* then even a name of dots stays in the path */
+    name += is_marked;
     size_t n = strspn(name, "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-");
     *rounds = strcmp(name + n, "/rounds") == 0;
-    return strspn(name, ".") < n && n < PATH_ROOM / 2 && (*rounds || name[n] == '\0');
+    return (is_marked || strspn(name, ".") < n) && n < PATH_ROOM / 2 &&
+           (*rounds || name[n] == '\0');
 }
 
 static json_t *answer_json(struct dashboard *dashboard, struct MHD_Connection *browser,
@@ -240,15 +262,19 @@ static enum MHD_Result browser_send(struct MHD_Connection *browser, unsigned sta
 /* Frees the JSON. */
 static enum MHD_Result browser_json(struct MHD_Connection *browser, json_t *json)
 {
-    const long long refusal = member_integer(json_object_get(json, "error"), "status");
-    char *text = json_dumps(json, JSON_COMPACT);
+    const json_t *error = json_object_get(json, "error");
+    const long long refusal = member_integer(error, "status");
+    const bool is_for_person = error != NULL && dashboard_is_navigation(browser);
+    char *text =
+        is_for_person ? strdup(member_text(error, "message")) : json_dumps(json, JSON_COMPACT);
     struct MHD_Response *response =
         text == NULL ? NULL
                      : MHD_create_response_from_buffer(strlen(text), text, MHD_RESPMEM_MUST_COPY);
     json_decref(json);
     free(text);
     if (response != NULL)
-        dashboard_add_headers(response, "application/json");
+        dashboard_add_headers(response,
+                              is_for_person ? "text/plain; charset=utf-8" : "application/json");
     return browser_send(browser, refusal >= 400 ? (unsigned)refusal : MHD_HTTP_OK, response);
 }
 
@@ -265,10 +291,12 @@ static enum MHD_Result on_request(void *context, struct MHD_Connection *browser,
     if (host != NULL && !dashboard_allows_host(host))
         return browser_json(browser,
                             refuse(MHD_HTTP_MISDIRECTED_REQUEST, "use 127.0.0.1 in the address"));
-    if (strlen(url) <= n || CRYPTO_memcmp(url, dashboard->key, n) != 0)
+    if (strlen(url) < n || CRYPTO_memcmp(url, dashboard->key, n) != 0)
         return browser_json(browser,
                             refuse(MHD_HTTP_NOT_FOUND,
                                    "use the whole address that 'gradfoldctl dashboard' prints"));
+    if (url[n] == '\0')
+        return browser_send(browser, MHD_HTTP_FOUND, dashboard_redirect(dashboard->key + 1));
     if (dashboard_has(url + n))
         return browser_send(browser, MHD_HTTP_OK, dashboard_file(url + n));
     return browser_json(browser, answer_json(dashboard, browser, url + n));
@@ -314,10 +342,26 @@ static enum exit_status serve_dashboard(struct dashboard *dashboard, unsigned po
     return STATUS_DONE;
 }
 
+/* A server that does not answer may start later, but one that refuses the user will go on to. */
+static enum exit_status check_access(struct dashboard *dashboard)
+{
+    for (size_t i = 0; i < dashboard->http.n; i++) {
+        const struct http_client *server = &dashboard->http.one[i];
+        json_auto_t *answer = ask_server(dashboard, i, "/v1/jobs");
+        if (answer == NULL && server->status == STATUS_FAILED && server->explained) {
+            print_failure(server->status, "%s", server->error);
+            return server->status;
+        }
+    }
+    return STATUS_DONE;
+}
+
 enum exit_status dashboard_command(const struct command_line *line)
 {
     static struct dashboard dashboard;
     enum exit_status status = http_clients_open(&dashboard.http, line);
+    if (status == STATUS_DONE)
+        status = check_access(&dashboard);
     if (status == STATUS_DONE)
         status = serve_dashboard(&dashboard, (unsigned)command_line_number(line, "port"));
     http_clients_close(&dashboard.http);

@@ -39,6 +39,8 @@ static struct short_text progress_text(const json_t *job)
 
 static struct short_text loss_text(const json_t *job)
 {
+    if (json_is_true(json_object_get(job, "loss_is_non_finite")))
+        return text_printf("NaN");
     if (!json_is_number(json_object_get(job, "loss")))
         return text_printf("-");
     return text_printf("%.5g", member_number(job, "loss"));
@@ -51,7 +53,7 @@ static struct short_text state_text(const json_t *job)
         return text_printf("no workers for %s", member_ms(job, "state_ms").text);
     if (strcmp(state, "waiting") == 0)
         return text_printf("no progress for %s", member_ms(job, "state_ms").text);
-    if (json_object_get(job, "remaining_ms") != NULL)
+    if (strcmp(state, "running") == 0 && json_object_get(job, "remaining_ms") != NULL)
         return text_printf("%s, %s left", state, member_ms(job, "remaining_ms").text);
     return text_printf("%s", state);
 }
@@ -202,6 +204,8 @@ static void print_live_worker(FILE *out, const json_t *job, const json_t *worker
     print_clean(out, "  ", member_text(worker, "name"));
     if (is_behind(job, worker))
         fprintf(out, ", at step %s", member_count(worker, "step").text);
+    if (member_integer(worker, "slowdown") > 0)
+        fprintf(out, ", %lld times slower", member_integer(worker, "slowdown"));
     if (is_unresponsive(worker))
         fprintf(out, ", unresponsive for %s", member_ms(worker, "silent_ms").text);
     fputc('\n', out);

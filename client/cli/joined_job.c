@@ -119,6 +119,22 @@ static bool share_is_slower(const json_t *share, const json_t *other)
     return member_integer(a, "final") < member_integer(b, "final");
 }
 
+static json_t *slowest_share(const json_t *job)
+{
+    return json_object_get(json_object_get(job, "spread"), "slowest");
+}
+
+static long long exchange_ms_of(const json_t *job)
+{
+    return member_integer(slowest_share(job), "exchange_ms");
+}
+
+void job_note_server(json_t *job, const char *address)
+{
+    if (slowest_share(job) != NULL)
+        json_object_set_new(slowest_share(job), "server", json_string(address));
+}
+
 /* Returns the answer that now describes both. */
 static json_t *join_shares(json_t *a, json_t *b)
 {
@@ -132,6 +148,15 @@ static json_t *join_shares(json_t *a, json_t *b)
         /* The dashboard charts the nodes of the share with the lowest number. */
         copy_member(job, other, "number");
         copy_member(job, other, "spec");
+        copy_member(job, other, "created");
+    }
+    if (exchange_ms_of(other) > exchange_ms_of(job))
+        copy_member(json_object_get(job, "spread"), json_object_get(other, "spread"), "slowest");
+    if (json_array_size(json_object_get(other, "warnings")) >
+        json_array_size(json_object_get(job, "warnings"))) {
+        copy_member(job, other, "warnings");
+        copy_member(job, other, "lost_workers");
+        copy_member(job, other, "non_finite");
     }
     if (json_object_get(other, "reason") != NULL) {
         copy_member(job, other, "state");

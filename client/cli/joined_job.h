@@ -15,3 +15,6 @@ bool is_spread_job(const json_t *job);
 
 /* The number of a spread job's shares that no answer has described. */
 long long job_unseen_shares(const json_t *job);
+
+/* Call it before job_add(), so that a spread job can name its slowest server. */
+void job_note_server(json_t *job, const char *address);

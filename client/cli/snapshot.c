@@ -95,8 +95,9 @@ json_t *ask_for_job(struct http_client *server, const char *job, const char *par
     char *part_name = curl_easy_escape(server->curl, part != NULL ? part : "", 0);
     const bool may_ask = server->error[0] == '\0' && name != NULL && part_name != NULL;
     if (may_ask)
-        snprintf(path, sizeof path, "/v1/jobs/%s?nodes=0%s%s", name, part != NULL ? "&part=" : "",
-                 part_name);
+        snprintf(path, sizeof path, "/v1/jobs/%s%s?nodes=0%s%s",
+                 strcmp(job, ".") == 0 || strcmp(job, "..") == 0 ? "~" : "", name,
+                 part != NULL ? "&part=" : "", part_name);
     curl_free(name);
     curl_free(part_name);
     return may_ask ? http_get_json(server, path) : NULL;
@@ -121,6 +122,7 @@ static json_t *read_shares(struct http_clients *http, const json_t *entry)
         if (server->is_member)
             continue;
         json_auto_t *share = read_part(server, entry);
+        job_note_server(share, server->address);
         if (is_spread_job(share))
             job_add(found, share, false);
         else

@@ -106,8 +106,12 @@ static void print_shares(FILE *out, const json_t *job)
     const json_t *absent = json_object_get(spread, "servers_without_share");
     const long long servers = member_integer(spread, "servers");
     if (job_unseen_shares(job) <= 0) {
+        const json_t *slowest = json_object_get(spread, "slowest");
         fprintf(out, "%s: is spread over %lld server%s\n", name, servers,
                 text_plural((uint64_t)servers));
+        if (servers > 1 && member_integer(slowest, "exchange_ms") > 0)
+            fprintf(out, "%s: the slowest server is %s, with %s for a round's exchange\n", name,
+                    member_text(slowest, "server"), member_ms(slowest, "exchange_ms").text);
         return;
     }
     fprintf(out, "%s: is a spread job, and this is only share%s ", name,
@@ -184,6 +188,26 @@ static void print_held_weights(FILE *out, const json_t *job, const char *label)
                 label, member_integer(job, "overflowed_node"));
 }
 
+static void print_wait(FILE *out, const json_t *job, const char *label)
+{
+    const json_t *missing = json_object_get(job_open_round(job), "missing_workers");
+    if (strcmp(member_text(job, "state"), "waiting") != 0 || json_array_size(missing) == 0 ||
+        json_is_true(json_object_get(job, "internal")))
+        return;
+    fprintf(out, "%s: waits for worker%s ", label, text_plural(json_array_size(missing)));
+    print_ranges(out, missing);
+    fprintf(out, ", for %s\n", member_ms(job, "state_ms").text);
+}
+
+static void print_warnings(FILE *out, const json_t *job)
+{
+    const json_t *warnings = json_object_get(job, "warnings");
+    for (size_t i = 0; i < json_array_size(warnings); i++)
+        if (json_is_string(json_array_get(warnings, i)))
+            fprintf(out, "%s: WARNING: %s\n", member_text(job, "name"),
+                    json_string_value(json_array_get(warnings, i)));
+}
+
 /* One line for each job or part that is not elastic, about its open round. */
 static void print_plain_jobs(FILE *out, const struct snapshot *snapshot, const json_t *rates)
 {
@@ -240,6 +264,7 @@ static void print_plain_jobs(FILE *out, const struct snapshot *snapshot, const j
             print_held_weights(out, job, job_label(snapshot, job, label));
         if (is_spread_job(job))
             print_shares(out, job);
+        print_wait(out, job, job_label(snapshot, job, label));
         print_waiting_parts(out, job);
     }
 }
@@ -250,6 +275,8 @@ static void print_jobs(FILE *out, const struct snapshot *snapshot, const json_t 
     const size_t n_shown = json_array_size(snapshot->jobs);
     print_plain_jobs(out, snapshot, rates);
     print_elastic_jobs(out, snapshot->jobs, rates);
+    for (size_t i = 0; i < n_shown; i++)
+        print_warnings(out, json_array_get(snapshot->jobs, i));
     if (n_shown == 0)
         fputs("\nno jobs\n", out);
     else if (snapshot->all_jobs > n_shown)

@@ -2,6 +2,21 @@
 
 #include <stdio.h>
 
+/* The server sees no push, so its status would not tell why the worker has ended. */
+static void tell_coordinator(struct loop_job *job, char *message)
+{
+    Gradfold__V1__HealthCheck check = GRADFOLD__V1__HEALTH_CHECK__INIT;
+    gf_op *op = NULL;
+    if (job->client == NULL || job->failure.code != GF_OK)
+        return;
+    check.job = job->name;
+    check.non_finite = message;
+    SET(&check, run, job->run);
+    loop_call(job, job->control, REQUEST(health_check, HEALTH_CHECK, &check), &op, NULL);
+    gf_op_free(op);
+    loop_forget_failure(job);
+}
+
 bool finite_check_slice(gf_loop *loop, const struct slice *slice, const void *data)
 {
     const struct layout *layout = &loop->work.layout;
@@ -15,13 +30,16 @@ bool finite_check_slice(gf_loop *loop, const struct slice *slice, const void *da
     const uint64_t element = slice->offset / dtype_size((enum dtype)array->dtype) + (uint64_t)found;
     if (slice->array != layout_loss(layout))
         snprintf(what, sizeof what, "element %" PRIu64 " of '%.100s'", element, array->name);
-    return loop_fail(
-        &loop->job, GF_NON_FINITE,
-        "cannot push micro-batch %" PRIu32 " of step %" PRIu64
-        ": %s is NaN or infinite. The job is unharmed. If the program drops such a step itself, as "
-        "GradScaler does, continue the job with non_finite=\"propagate\", `gradfold worker "
-        "--non-finite propagate` or GRADFOLD_NON_FINITE=propagate",
-        loop->index, loop->job.position.step, what);
+    char fault[GF_ERROR_MESSAGE_MAX];
+    snprintf(fault, sizeof fault,
+             "cannot push micro-batch %" PRIu32 " of step %" PRIu64 ": %s is NaN or infinite",
+             loop->index, loop->job.position.step, what);
+    tell_coordinator(&loop->job, fault);
+    return loop_fail(&loop->job, GF_NON_FINITE,
+                     "%s. The job is unharmed. If the program drops such a step itself, as "
+                     "GradScaler does, continue the job with non_finite=\"propagate\", `gradfold "
+                     "worker --non-finite propagate` or GRADFOLD_NON_FINITE=propagate",
+                     fault);
 }
 
 bool finite_check_slice_products(gf_loop *loop, const struct slice *slice, const void *data,

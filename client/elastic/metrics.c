@@ -109,3 +109,31 @@ bool metrics_read(struct metrics *metrics, const struct means *means)
     float_mode_set(mode);
     return has_memory;
 }
+
+/* NULL: the name has not the sign `sign`, or there is no such metric. */
+static const gf_metric *find_partner(const struct metrics *metrics, const char *name, char sign,
+                                     char partner_sign)
+{
+    for (const gf_metric *other = metrics->means;
+         name[0] == sign && other < metrics->means + metrics->n; other++)
+        if (other->name[0] == partner_sign && strcmp(other->name + 1, name + 1) == 0)
+            return other;
+    return NULL;
+}
+
+void metrics_choose_plotted(const struct metrics *metrics, uint64_t step,
+                            struct plotted_metrics *plotted)
+{
+    plotted->step = step;
+    plotted->n = 0;
+    for (size_t i = 0; i < metrics->n && plotted->n < METRICS_PLOTTED; i++) {
+        const gf_metric *metric = &metrics->means[i];
+        const gf_metric *count = find_partner(metrics, metric->name, '+', '#');
+        const char *name = metric->name + (count != NULL);
+        if (strlen(name) > PLOTTED_NAME_BYTES ||
+            find_partner(metrics, metric->name, '#', '+') != NULL)
+            continue;
+        memcpy(plotted->names[plotted->n], name, strlen(name) + 1);
+        plotted->values[plotted->n++] = count != NULL ? metric->mean / count->mean : metric->mean;
+    }
+}

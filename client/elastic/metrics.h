@@ -10,7 +10,17 @@
 
 enum {
     METRICS_BYTES = 4000,
-    METRICS_MICROBATCHES_MAX = 4096
+    METRICS_MICROBATCHES_MAX = 4096,
+    METRICS_PLOTTED = 16,
+    PLOTTED_NAME_BYTES = 63
+};
+
+/* The metrics of a step, on their way to the dashboard. */
+struct plotted_metrics {
+    uint64_t step;
+    size_t n;
+    char names[METRICS_PLOTTED][PLOTTED_NAME_BYTES + 1];
+    double values[METRICS_PLOTTED];
 };
 
 struct metrics {
@@ -35,3 +45,8 @@ const double *metrics_take(struct metrics *metrics);
 
 /* Sets `means` from those of a step. Returns false without memory. */
 bool metrics_read(struct metrics *metrics, const struct means *means);
+
+/* Takes the first means of metrics_read() whose names fit. A pair "+NAME" and "#NAME" is a sum and
+ * a count, and becomes their quotient NAME. */
+void metrics_choose_plotted(const struct metrics *metrics, uint64_t step,
+                            struct plotted_metrics *plotted);

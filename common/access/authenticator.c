@@ -350,7 +350,7 @@ enum code authenticator_admit(struct authenticator *authenticator, const char *t
     if (!right)
         return error_set(
             error, CODE_UNAUTHENTICATED,
-            "the token %s was not issued by this server; make a new one with 'gradfold "
+            "the token %s was not issued by this server; make a new one with 'gradfoldctl "
             "token new'",
             principal->id);
     if (revoked)

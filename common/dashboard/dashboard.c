@@ -2,6 +2,7 @@
 #include "dashboard/dashboard.h"
 
 #include <stdint.h>
+#include <stdio.h>
 #include <string.h>
 #include <strings.h>
 
@@ -61,6 +62,22 @@ struct MHD_Response *dashboard_file(const char *path)
                             "default-src 'self'; base-uri 'none'; form-action 'none'; "
                             "frame-ancestors 'none'");
     return response;
+}
+
+struct MHD_Response *dashboard_redirect(const char *key)
+{
+    char location[512];
+    struct MHD_Response *response = MHD_create_response_from_buffer(0, "", MHD_RESPMEM_PERSISTENT);
+    snprintf(location, sizeof location, "./%s/", key);
+    if (response != NULL)
+        MHD_add_response_header(response, "Location", location);
+    return response;
+}
+
+bool dashboard_is_navigation(struct MHD_Connection *connection)
+{
+    const char *accept = MHD_lookup_connection_value(connection, MHD_HEADER_KIND, "Accept");
+    return accept != NULL && strstr(accept, "text/html") != NULL;
 }
 
 bool dashboard_allows_host(const char *host)

@@ -11,6 +11,13 @@ bool dashboard_has(const char *path);
 /* Makes the answer to a request for a file, with all headers. Returns NULL without memory. */
 struct MHD_Response *dashboard_file(const char *path);
 
+/* Makes an answer that sends the browser from "/KEY" to "/KEY/", where the page's relative links
+ * work. Returns NULL without memory. */
+struct MHD_Response *dashboard_redirect(const char *key);
+
+/* A browser will show the answer to a person, so it should not be JSON. */
+bool dashboard_is_navigation(struct MHD_Connection *connection);
+
 /* Adds the headers of all answers. type: for Content-Type */
 void dashboard_add_headers(struct MHD_Response *response, const char *type);
 

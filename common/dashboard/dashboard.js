@@ -8,10 +8,12 @@
 "use strict";
 
 const POLL_MS = 1000;
-const ROUNDS_MAX = 2000; // that the dashboard remembers
+const ANSWER_MS = 5000;  // a server that takes longer does not answer
+const ROUNDS_MAX = 2000; // that the dashboard remembers; more are thinned
 const ABSENT_MAX = 3;    // members that are shown although they are gone
 const EVENTS_MAX = 50;   // on the dashboard
 const SCALARS_MAX = 20;  // each has a chart
+const WORKERS_MAX = 256; // each has a lane
 const WEIGHT = "weight"; // the scalar that tells a worker's weight in means
 const LANE_ROUNDS = 120; // at most; on a phone, there are fewer
 const LATE_SECONDS = 2;  // a worker that is later than this, and than usual, is an event
@@ -20,7 +22,11 @@ const PALETTE = ["#2f6fde", "#d98a14", "#2b9a66", "#b04fc4", "#1c9ab0"]; // of p
 const theme = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 
 async function get(path) {
-  const response = await fetch(path, {cache: "no-store"});
+  // fetch() refuses a relative path if the page's address has a password.
+  const url = new URL(path, location.origin + location.pathname).href;
+  const response = await fetch(url, {cache: "no-store", signal: AbortSignal.timeout(ANSWER_MS)});
+  if (response.status === 401)
+    throw new Error("the token is refused. Load the page again to enter another one");
   const answer = await response.json();
   if (!response.ok)
     throw new Error(answer.error.message);
@@ -34,8 +40,13 @@ async function getJobs() {
   const answer = await get("v1/jobs");
   problems = answer.errors ?? [];
   members = answer.members ?? [];
-  return answer.jobs;
+  for (const job of answer.jobs) // only gradfoldctl, which sends `errors`, knows all servers
+    job.lacksServer = problems.length > 0 && job.spread?.shares.length < job.spread?.servers;
+  return answer;
 }
+
+/* A browser would remove "." and ".." from a path. */
+const jobPath = (name) => `v1/jobs/${/^\.+$/.test(name) ? "~" : ""}${encodeURIComponent(name)}`;
 
 /* -- Words -- */
 
@@ -69,9 +80,29 @@ function bytesText(bytes) {
 
 const numberText = (x) => x === null || x === undefined ? "–" : String(Number(x.toPrecision(4)));
 
-/* The numbers beside a chart have little room. */
-const axisText = (y) => y !== 0 && Math.abs(y) < 0.001
-  ? y.toExponential(0) : y.toLocaleString("en", {notation: "compact", maximumSignificantDigits: 3});
+/* The numbers beside a chart have little room. Each has the digits that tell it from the next. */
+function axisText(y, granularity, options, graph) {
+  const [low, high] = graph.yAxisRange();
+  const needed = Math.ceil(Math.log10(Math.abs(y) / (high - low) * 10)) + 1;
+  const digits = Math.min(Math.max(needed || 0, 3), 7);
+  if (y !== 0 && (Math.abs(y) < 0.001 || Math.abs(y) >= 1e15))
+    return Number(y.toPrecision(digits)).toExponential();
+  return y.toLocaleString("en", {notation: "compact", maximumSignificantDigits: digits});
+}
+
+/* Python's client stores each other byte of a key as "_" and two digits. Only whole characters
+ * beyond ASCII are decoded, because "layer_10" is a name as people write it. */
+function nodeText(name) {
+  const more = "_[89ab][0-9a-f]";
+  const character = `_[cd][0-9a-f]${more}|_e[0-9a-f](${more}){2}|_f[0-4](${more}){3}`;
+  return name.replace(new RegExp(character, "g"), (bytes) => {
+    try {
+      return decodeURIComponent(bytes.replaceAll("_", "%"));
+    } catch {
+      return bytes;
+    }
+  });
+}
 
 const roundsText = (n) => `${n.toLocaleString("en")} ${n === 1 ? "round" : "rounds"}`;
 
@@ -80,8 +111,18 @@ const countText = (n) => n === undefined ? "–" : n.toLocaleString("en");
 const progressText = (job) =>
   countText(job.step) + (job.planned_steps ? ` of ${countText(job.planned_steps)}` : "");
 
-const stepText = (job) =>
-  `step ${progressText(job)}` + (job.loss === null ? "" : `, loss ${numberText(job.loss)}`);
+const lossOf = (job) => job.loss_is_non_finite ? NaN : job.loss;
+
+function totalText(job) {
+  if (job.elastic)
+    return `step ${progressText(job)}` +
+      (lossOf(job) === null ? "" : `, loss ${numberText(lossOf(job))}`);
+  return job.version === undefined ? roundsText(job.open_round)
+    : `version ${countText(job.version)}`;
+}
+
+/* A job that lacks a server waits, whatever its other servers say. */
+const stateOf = (job) => job.lacksServer && job.state !== "finished" ? "waiting" : job.state;
 
 const stateClass = (state) => state.replaceAll(" ", "-");
 
@@ -93,6 +134,8 @@ function workersText(workers) {
 /* What a job does, and since when. missing: the workers it waits for, if they are known. */
 function sentence(job, missing) {
   const time = timeText(job.state_ms / 1000);
+  if (job.lacksServer && job.state !== "finished")
+    return ["waits for a server that does not answer", ""];
   if (job.internal && !job.elastic) // the workers have not found each other yet
     return ["waits for workers to join", ""];
   if (job.elastic && job.state === "waiting") // any worker may compute what is missing
@@ -103,7 +146,7 @@ function sentence(job, missing) {
   switch (job.state) {
   case "waiting": return [`waits for ${missing ? workersText(missing) : "workers"}`, `for ${time}`];
   case "no workers": return ["no workers", `for ${time}`];
-  case "finished": return ["finished", job.elastic ? "" : `${time} ago`];
+  case "finished": return ["finished", `${time} ago`];
   case "shard": return [`the coordinator is ${job.coordinator ?? "a different server"}`, ""];
   case "running": return ["running", job.remaining_ms ? `until about ${endText(job)}` : ""];
   case "idle": return ["no push yet", ""];
@@ -118,13 +161,17 @@ function spreadText({spread}) {
   const {shares, servers} = spread;
   if (shares.length < servers)
     return `only ${shares.length === 1 ? "share" : "shares"} ${shares.join(", ")} of ${servers}`;
-  return `spread over ${servers} ${servers === 1 ? "server" : "servers"}`;
+  const slowest = servers > 1 && spread.slowest?.exchange_ms > 0
+    ? `, the slowest is ${spread.slowest.server}` : "";
+  return `spread over ${servers} ${servers === 1 ? "server" : "servers"}${slowest}`;
 }
 
-/* Returns a sentence for each problem of an elastic job. */
+/* Returns a sentence for each problem of a job. */
 function problemsOf(job) {
   const {reason, deaths, refusal, skipped_microbatches: skipped} = job;
-  const sentences = reason ? [reason] : [];
+  const sentences = [reason, ...job.warnings ?? []].filter(Boolean);
+  if (job.overflowed_node !== undefined)
+    sentences.push(`the weights of node ${job.overflowed_node} have overflowed`);
   for (const why of job.excluded_servers ?? [])
     sentences.push(`a server is excluded: ${why}`);
   if (deaths)
@@ -138,11 +185,16 @@ function problemsOf(job) {
   return sentences;
 }
 
-/* Describes the checkpoints, the coordinator and the repeated work of an elastic job. */
+/* Describes the weights, the servers, the checkpoints and the repeated work of a job. */
 function factsOf(job) {
   const saved = (where, step, ms) => step !== undefined &&
     `${where}: step ${countText(step)}${ms === undefined ? "" : `, ${timeText(ms / 1000)} old`}`;
   return [
+    job.version !== undefined &&
+      `holds version ${countText(job.version)} of its weights, ${bytesText(job.weights_bytes)}`,
+    job.spread && `${spreadText(job)}; the charts show share ${job.number}`,
+    job.spread?.shares.length < job.spread?.servers && !job.lacksServer &&
+      "`gradfoldctl dashboard` with all its servers shows the whole job",
     saved("checkpoint", job.checkpoint_step, job.checkpoint_age_ms),
     saved("checkpoint folder", job.folder_step, job.folder_age_ms),
     job.coordinator && `coordinator: ${job.coordinator}`,
@@ -171,7 +223,8 @@ function liveWorkerCells(worker) {
     (worker.unresponsive ? `, unresponsive for ${timeText(worker.silent_ms / 1000)}` : task);
   return [worker.name, countText(worker.step), countText(worker.microbatches),
           countText(worker.microbatches_before),
-          worker.microbatch_us > 0 ? timeText(worker.microbatch_us / 1e6) : "–",
+          (worker.microbatch_us > 0 ? timeText(worker.microbatch_us / 1e6) : "–") +
+            (worker.slowdown ? `, ${worker.slowdown} times slower` : ""),
           phaseElements(worker)[0], activity];
 }
 
@@ -203,7 +256,7 @@ function show(template) {
 Dygraph.PLUGINS = Dygraph.PLUGINS.filter((plugin) => plugin !== Dygraph.Plugins.Legend);
 
 const AXES = {x: {drawGrid: false, pixelsPerLabel: 100},
-              y: {axisLabelWidth: 45, axisLabelFormatter: axisText}};
+              y: {axisLabelWidth: 58, axisLabelFormatter: axisText}};
 
 /* A chart of lines over time or steps. Each line has a name, a colour and a width.
  * options: of dygraphs */
@@ -222,9 +275,9 @@ class Chart {
 
   /* rows: [Date or step, value of each line …]; at least one */
   update(lines, rows) {
-    this.lines = lines;
-    const names = lines.map((line) => line.name).join("\n");
-    const labels = ["time", ...lines.map((line) => line.name)];
+    Object.assign(this, {lines, rows});
+    const names = JSON.stringify(lines);
+    const labels = ["", ...lines.map((line, i) => String(i))]; // names may repeat
     if (this.names !== names) {
       this.close();
       this.names = names;
@@ -235,32 +288,39 @@ class Chart {
         axisLineColor: theme("--line"),
         highlightCircleSize: 3,
         axes: AXES,
-        highlightCallback: (event, x, points) =>
-          this.describe(new Map(points.map((point) => [point.name, point.yval]))),
-        unhighlightCallback: () => this.describe(),
-        series: Object.fromEntries(lines.map((line) =>
-          [line.name, {color: line.color, strokeWidth: line.width}])),
+        drawGapEdgePoints: true,
+        highlightCallback: (event, x, points, i) => this.point(this.lines, this.rows[i]),
+        unhighlightCallback: () => this.point(),
+        series: Object.fromEntries(lines.map((line, i) =>
+          [i, {color: line.color, strokeWidth: line.width}])),
         ...this.options,
       });
     } else {
       this.graph.updateOptions({file: rows});
     }
-    this.last = new Map(lines.map((line, i) => [line.name, rows.at(-1)[i + 1]]));
     this.describe();
-    const words = [...this.legend.children].map((word) => word.textContent);
-    this.image.ariaLabel = `${this.title}, ${rows.length} rounds: ${words.join(", ")}`;
+    this.image.ariaLabel = `${this.title}, ${rows.length} rounds: ${this.legend.innerText}`;
+  }
+
+  /* The row under the pointer stays in the legend while new rows arrive. */
+  point(lines, row) {
+    this.pointed = row && {lines, row};
+    this.describe();
   }
 
   /* Names the lines with their values. Thin lines have one name together. */
-  describe(values = this.last) {
-    const named = this.lines.filter((line) => line.width > 1 && values.has(line.name));
-    const words = named.map((line) => {
+  describe() {
+    const {lines, row} = this.pointed ?? {lines: this.lines, row: this.rows.at(-1)};
+    const words = lines.flatMap((line, i) => {
       const name = element("b", {}, line.name);
-      name.style.color = line.color;
-      return element("span", {}, name, ` ${numberText(values.get(line.name))}`);
+      name.style.setProperty("--line-color", line.color);
+      const value = (this.pointed ? row : this.rows.findLast((r) => r[i + 1] !== null))?.[i + 1];
+      return line.width > 1 ? element("span", {}, name, ` ${numberText(value)}`) : [];
     });
-    if (named.length < this.lines.length)
+    if (words.length < lines.length)
       words.push(element("span", {}, "grey: each worker"));
+    if (this.pointed)
+      words.unshift(element("span", {}, row.where ?? `step ${countText(row[0])}`));
     this.legend.replaceChildren(...words);
   }
 
@@ -277,25 +337,50 @@ const stepLabel = (x) => Number.isInteger(x) ? countText(x) : "";
 const OVER_STEPS = {
   axes: {...AXES, x: {...AXES.x, pixelsPerLabel: 70, axisLabelFormatter: stepLabel}}};
 
-const dateOf = (round) => new Date(round.time * 1000);
+/* Returns a row for a chart over time. */
+function timeRow(round, values) {
+  const date = new Date(round.time * 1000);
+  const unit = "loss" in round ? "step" : "round";
+  const where = `${unit} ${countText(round.round)}, ${whenText(date)}`;
+  return Object.assign([date, ...values], {where});
+}
 
-/* Returns [step, loss] for an elastic job. A job that resumes from a checkpoint repeats steps. The
- * repeated steps replace the lost ones, because the line would otherwise run backwards. */
-function lossRows(rounds) {
+/* Returns the rows [step, value] that have a value. A job that resumes from a checkpoint repeats
+ * steps. They replace the lost ones, because the line would otherwise run backwards. */
+function stepRows(all) {
   const rows = [];
-  for (const {round: step, loss} of rounds) {
+  for (const [step, value] of all) {
     while (rows.length > 0 && rows.at(-1)[0] >= step)
       rows.pop();
-    if (typeof loss === "number")
-      rows.push([step, loss]);
+    if (value !== null)
+      rows.push([step, value]);
   }
   return rows;
 }
 
+/* JSON has null for NaN and infinity. Charts draw NaN as a gap, and bridge null. */
+const scalarIn = (scalars, name) => Object.hasOwn(scalars, name) ? scalars[name] ?? NaN : null;
+
+/* Keeps the rounds of the lanes, and at most half of the others, evenly spaced. */
+function thin(rounds) {
+  const distances = rounds.map((round, i) => Math.max(round.round - rounds[i - 1]?.round || 1, 1));
+  const spacing = 2 * sum(distances) / rounds.length;
+  let sinceKept = spacing;
+  return rounds.filter((round, i) => {
+    sinceKept += distances[i];
+    const isKept = sinceKept >= spacing || i >= rounds.length - LANE_ROUNDS;
+    sinceKept = isKept ? 0 : sinceKept;
+    return isKept;
+  });
+}
+
+/* The lower of two, because trouble makes a worker later and its gradients larger. */
 function median(values) {
   const sorted = values.filter((x) => x !== null).sort((a, b) => a - b);
-  return sorted.length > 0 ? sorted[Math.floor(sorted.length / 2)] : 0;
+  return sorted.length > 0 ? sorted[Math.floor((sorted.length - 1) / 2)] : 0;
 }
+
+const ascending = (numbers) => [...new Set(numbers)].sort((a, b) => a - b);
 
 const sum = (values) => values.reduce((a, b) => a + b, 0);
 
@@ -315,6 +400,7 @@ class JobView {
     this.name = name;
     this.last = 1; // the id of the newest entry. With 0, a job without entries is an error
     this.rounds = [];
+    this.workers = [];
     this.number = Infinity; // of the main part: no part on any server has a lower number
     this.charts = new Map();
     this.scalars = new Set();
@@ -326,25 +412,34 @@ class JobView {
     document.title = `${name} – gradfold`;
   }
 
-  async update(job) {
-    const before = this.last;
+  async update(job, {only}) {
+    const before = this.drawn;
     let news;
+    const {name} = this;
+    if (only && !(only.endsWith("*") ? name.startsWith(only.slice(0, -1)) : name === only))
+      return this.drawState("", onlyText(only));
     do {
-      news = await get(`v1/jobs/${encodeURIComponent(this.name)}/rounds?after=${this.last}`);
+      news = await get(`${jobPath(this.name)}/rounds?after=${this.last}`);
       this.drawEvents(this.take(news));
     } while (news.more);
-    setText(part(this.view, "notice"), job?.spread
-      ? `${spreadText(job)}; the charts show share ${job.number}` : job?.notice ?? "");
-    setText(part(this.view, "problems"), job?.elastic ? problemsOf(job).join("\n") : "");
+    setText(part(this.view, "notice"), job?.notice ?? "");
+    setText(part(this.view, "problems"), job ? problemsOf(job).join("\n") : "");
+    setText(part(this.view, "facts"), job ? factsOf(job) : "");
     part(this.view, "rest").hidden = job?.state === "shard" ||
       ((!job || (job.internal && !job.elastic)) && this.rounds.length === 0);
     if (job)
-      await this.drawJob();
+      await this.drawJob(job);
     else
       this.drawState("", problems.length > 0 ? "its server may be one that does not answer"
         : "there is no such job on the server");
-    if (this.last !== before && this.rounds.length > 0)
+    this.metrics = job?.metrics;
+    this.drawn = `${this.rounds.at(-1)?.id} ${this.metrics?.step}`;
+    if (this.drawn !== before && this.rounds.length > 0)
       this.drawCharts(this.rounds.at(-1));
+    const seconds = roundSeconds(this.rounds.slice(-20));
+    const isRunning = job && stateOf(job) === "running" && seconds > 0;
+    setText(part(this.view, "seconds"), seconds >= 0 ? timeText(seconds) : "–");
+    setText(part(this.view, "rate"), isRunning ? countText(+(60 / seconds).toPrecision(2)) : "–");
   }
 
   /* Returns the events: what the server has noted, and what the rounds show. */
@@ -362,9 +457,10 @@ class JobView {
         events.push(...changes(this.rounds.at(-1), round));
       this.rounds.push(round);
     }
-    this.rounds = this.rounds.slice(-ROUNDS_MAX);
-    const recent = this.rounds.slice(-LANE_ROUNDS).flatMap((round) => [...round.of.keys()]);
-    this.workers = [...new Set(recent)].sort((a, b) => a - b);
+    while (this.rounds.length > ROUNDS_MAX)
+      this.rounds = thin(this.rounds);
+    const all = [...this.workers, ...news.rounds.flatMap((round) => [...round.of?.keys() ?? []])];
+    this.workers = ascending(all).slice(0, WORKERS_MAX);
     return events.sort((a, b) => a.time - b.time);
   }
 
@@ -382,14 +478,14 @@ class JobView {
     setText(part(this.view, "since"), since);
   }
 
-  async drawJob() {
-    const path = `v1/jobs/${encodeURIComponent(this.name)}`;
-    const job = await get(`${path}?nodes=0`);
+  async drawJob({lacksServer}) {
+    const path = jobPath(this.name);
+    const job = {...await get(`${path}?nodes=0`), lacksServer};
     if (this.part !== job.part)
       this.nodes = (await get(`${path}?nodes=512`)).spec.nodes;
     this.part = job.part;
     const open = job.rounds.at(-1);
-    this.drawState(job.state, ...sentence(job, open.missing_workers));
+    this.drawState(stateOf(job), ...sentence(job, open.missing_workers));
     setText(part(this.view, "rounds"), job.elastic ? progressText(job) : countText(open.round));
     setText(part(this.view, "rounds-name"), job.elastic ? "step" : "rounds since the start");
     part(this.view, "outlook").hidden = !job.advice;
@@ -405,11 +501,10 @@ class JobView {
 
   drawTraining(job) {
     const open = job.open_microbatches.length;
-    setText(part(this.view, "loss"), numberText(job.loss));
+    setText(part(this.view, "loss"), numberText(lossOf(job)));
     setText(part(this.view, "step-time"), job.step_us ? timeText(job.step_us / 1e6) : "–");
     setText(part(this.view, "remaining"),
             job.remaining_ms ? timeText(job.remaining_ms / 1000) : "–");
-    setText(part(this.view, "facts"), factsOf(job));
     setText(part(this.view, "advice"), job.advice ?? "");
     part(this.view, "phases").replaceChildren(...phaseElements(job));
     for (const {id, event, detail, age_ms: age} of job.events) {
@@ -425,25 +520,24 @@ class JobView {
     part(this.view, "no-live").hidden = job.workers.length > 0;
     part(this.view, "live").replaceChildren(...job.workers.map((worker) => {
       const [name, ...cells] = liveWorkerCells(worker);
-      return element("tr", {className: worker.unresponsive ? "alarm" : ""},
-                     element("th", {scope: "row"}, name),
+      const className = worker.unresponsive ? "alarm" : worker.slowdown ? "slow" : "";
+      return element("tr", {className}, element("th", {scope: "row"}, name),
                      ...cells.map((text) => element("td", {}, text)));
     }));
   }
 
   drawCharts(last) {
-    const newest = this.rounds.slice(-20);
-    setText(part(this.view, "seconds"), timeText(mean(newest.map((round) => round.seconds))));
-    setText(part(this.view, "rate"), rateText(newest));
     setText(part(this.view, "bytes"), bytesText(last.bytes));
+    this.drawMetrics();
     this.drawScalars();
     this.drawHealth();
   }
 
   chart(where, title, options = {}) {
-    if (!this.charts.has(title))
-      this.charts.set(title, new Chart(part(this.view, where), title, options));
-    return this.charts.get(title);
+    const key = `${where} ${options === OVER_STEPS} ${title}`;
+    if (!this.charts.has(key))
+      this.charts.set(key, new Chart(part(this.view, where), title, options));
+    return this.charts.get(key);
   }
 
   /* Grey lines for all workers but those that stand out. */
@@ -454,17 +548,24 @@ class JobView {
   }
 
   scalarOf(round, name) {
-    return this.ofWorkers(round, (worker) =>
-      Object.hasOwn(worker.scalars, name) ? worker.scalars[name] : null);
+    return this.ofWorkers(round, (worker) => scalarIn(worker.scalars, name));
   }
 
+  /* Of an elastic job. The metrics of a step arrive later than its loss. */
+  drawMetrics() {
+    const draw = (title, rows) => rows.length > 0 && this.chart("scalars", title, OVER_STEPS)
+      .update([{name: "mean", color: theme("--accent"), width: 2}], rows);
+    draw("Loss at each step", stepRows(this.rounds.map((round) =>
+      [round.round, round.non_finite ? NaN : round.loss ?? null])));
+    const reports = [...this.rounds.map((round) => round.metrics), this.metrics].filter(Boolean);
+    const names = new Set(reports.flatMap((report) => Object.keys(report.scalars)));
+    for (const name of [...names].slice(0, SCALARS_MAX))
+      draw(name, stepRows(reports.map(({step, scalars}) => [step, scalarIn(scalars, name)])));
+  }
+
+  /* Of a plain job. They are drawn over time, because each part counts its rounds from 0. */
   drawScalars() {
-    const losses = lossRows(this.rounds);
-    if (losses.length > 0)
-      this.chart("scalars", "Loss at each step", OVER_STEPS).update(
-        [{name: "mean", color: theme("--accent"), width: 2}], losses);
-    // The scalars of a plain job are drawn over time, because each part counts its rounds from 0.
-    for (const worker of this.rounds.slice(-LANE_ROUNDS).flatMap((round) => round.workers))
+    for (const worker of this.rounds.flatMap((round) => round.workers))
       for (const name of Object.keys(worker.scalars))
         if (this.scalars.size < SCALARS_MAX)
           this.scalars.add(name);
@@ -472,7 +573,7 @@ class JobView {
       const rows = this.rounds.map((round) => {
         const values = this.scalarOf(round, name);
         const weights = name === WEIGHT ? [] : this.scalarOf(round, WEIGHT);
-        return [dateOf(round), ...values, mean(values, weights)];
+        return timeRow(round, [...values, mean(values, weights)]);
       });
       this.chart("scalars", name).update(
         [...this.workerLines(), {name: "mean", color: theme("--accent"), width: 2}], rows);
@@ -485,7 +586,7 @@ class JobView {
     const [where, title] = isElastic ? ["scalars", "Time a step"] : ["health", "Time a round"];
     this.chart(where, title, {stepPlot: true}).update(
       [{name: "seconds", color: theme("--accent"), width: 2}],
-      this.rounds.map((round) => [dateOf(round), round.seconds]));
+      this.rounds.map((round) => timeRow(round, [round.seconds])));
     const measured = this.rounds.filter((round) => round.norms.length > 0);
     if (measured.length > 0 && !isElastic) {
       this.drawWorkerNorms(measured);
@@ -495,15 +596,14 @@ class JobView {
 
   /* Of fast rounds, only some have norms. */
   drawWorkerNorms(rounds) {
-    const last = rounds.at(-1);
-    const usual = median(last.workers.map((worker) => worker.norm));
-    const isOdd = (worker) => last.of.has(worker) &&
-      (last.of.get(worker).norm > 3 * usual || last.of.get(worker).norm < usual / 3);
-    if (last.workers.some((worker) => worker.norm > 0))
+    const recent = rounds.slice(-LANE_ROUNDS).flatMap((round) => round.workers);
+    const norms = new Map(recent.map(({worker, norm}) => [worker, norm])); // the last of each
+    const usual = median([...norms.values()]);
+    const isOdd = (worker) => norms.get(worker) > 3 * usual || norms.get(worker) < usual / 3;
+    if (recent.some((worker) => worker.norm > 0))
       this.chart("health", "Gradient norm of each worker", LOGARITHMIC).update(
         this.workerLines(isOdd),
-        rounds.map((round) =>
-          [dateOf(round), ...this.ofWorkers(round, (worker) => worker.norm || null)]));
+        rounds.map((round) => timeRow(round, this.ofWorkers(round, ({norm}) => norm || null))));
   }
 
   /* The parameters with the largest sums. */
@@ -518,31 +618,33 @@ class JobView {
     }
     this.chart("health", "Norm of the summed gradient", LOGARITHMIC).update(
       this.largest.map((node, i) => ({
-        name: this.nodes[node.id]?.name || `node ${node.id}`, color: PALETTE[i], width: 1.5})),
-      rounds.map((round) =>
-        [dateOf(round), ...this.largest.map((node) => round.norms[node.id] || null)]));
+        name: nodeText(this.nodes[node.id]?.name || `node ${node.id}`),
+        color: PALETTE[i], width: 1.5})),
+      rounds.map((round) => timeRow(round, this.largest.map(({id}) => round.norms[id] || null))));
   }
 
   drawWorkers(job, open) {
     const body = this.view.querySelector(".workers tbody");
-    const known = [...open.final_workers, ...open.missing_workers].sort((a, b) => a - b);
-    const workers = this.workers.length > 0 ? this.workers : known.slice(0, 256);
+    const known = [...open.final_workers, ...open.missing_workers].slice(0, WORKERS_MAX);
+    const workers = ascending([...this.workers, ...known]).slice(0, WORKERS_MAX);
     while (body.rows.length > workers.length)
       body.lastChild.remove();
     while (body.rows.length < workers.length)
       body.append(element("tr", {}, element("th", {scope: "row"}),
                           element("td", {}, element("canvas", {role: "img"})), element("td")));
     const rounds = this.rounds.slice(-LANE_ROUNDS);
-    const typical = rounds.map((round) => median(round.workers.map((worker) => worker.arrival)));
+    const typical = rounds.map(usualArrival);
     const missing = new Set(open.missing_workers), final = new Set(open.final_workers);
     workers.forEach((worker, i) => {
       const cells = body.rows[i].cells;
       const waits = job.state === "waiting" && missing.has(worker);
-      const works = job.state === "running" ? "computes" : "";
+      const alarm = waits ? "missing" : job.lost_workers?.includes(worker) ? "lost" : "";
+      const isKnown = !(job.spec.quorum < job.spec.world_size) || this.workers.includes(worker);
+      const works = job.state === "running" && isKnown ? "computes" : "";
       setText(cells[0], String(worker));
       drawLane(cells[1].firstChild, rounds, typical, worker);
-      setText(cells[2], waits ? "missing" : final.has(worker) ? "has pushed" : works);
-      cells[2].className = waits ? "alarm" : "quiet";
+      setText(cells[2], alarm || (final.has(worker) ? "has pushed" : works));
+      cells[2].className = alarm ? "alarm" : "quiet";
     });
   }
 
@@ -565,26 +667,32 @@ class JobView {
   }
 }
 
-function rateText(rounds) {
-  const first = rounds[0], last = rounds.at(-1);
-  const minutes = (last.time - first.time) / 60;
-  if (first.part !== last.part || minutes <= 0)
-    return "–";
-  return numberText(Number(((last.round - first.round) / minutes).toPrecision(2)));
+/* The mean time from one round to the next, also across rounds that the history has left out. */
+function roundSeconds(rounds) {
+  const last = rounds.at(-1);
+  const first = rounds.find((round) => round.part === last.part && round.round < last.round);
+  return first ? (last.time - first.time) / (last.round - first.round) : last?.seconds;
 }
 
 const finalWorkers = (round) =>
   round.workers.filter((worker) => worker.arrival !== null).map((worker) => worker.worker);
+
+const usualArrival = (round) => median(round.workers.map((worker) => worker.arrival));
+
+function lateWorkers(round) {
+  const limit = Math.max(LATE_SECONDS, 5 * usualArrival(round));
+  return round.workers.filter((worker) => worker.arrival > limit);
+}
 
 /* Returns the events between two rounds. */
 function changes(before, now) {
   const event = (text) => ({time: now.time, text});
   if (before.part !== now.part)
     return [event(`resumed ${timeText(now.time - before.time)} after an interruption`)];
-  const usual = median(now.workers.map((worker) => worker.arrival));
-  const late = now.workers.filter((worker) =>
-    worker.arrival > Math.max(LATE_SECONDS, 5 * usual));
-  const then = finalWorkers(before), here = finalWorkers(now);
+  const usual = usualArrival(now), lateBefore = lateWorkers(before).map(({worker}) => worker);
+  const late = lateWorkers(now).filter(({worker}) => !lateBefore.includes(worker));
+  // With a quorum, each round may have other workers.
+  const [then, here] = now.quorum ? [[], []] : [finalWorkers(before), finalWorkers(now)];
   const gone = then.filter((worker) => !here.includes(worker));
   const back = here.filter((worker) => !then.includes(worker));
   const repeated = now.workers.filter((worker) => worker.repeats > 0)
@@ -600,7 +708,7 @@ function changes(before, now) {
 }
 
 /* A worker is late if it comes much later than half of the others. Before its first round, a worker
- * is not missing. */
+ * is not missing, nor in a round that a quorum has closed. */
 function drawLane(canvas, all, typicals, worker) {
   const scale = window.devicePixelRatio || 1;
   const width = Math.round(canvas.clientWidth * scale);
@@ -615,10 +723,11 @@ function drawLane(canvas, all, typicals, worker) {
   pen.clearRect(0, 0, width, height);
   rounds.forEach((round, i) => {
     const found = round.of.get(worker);
-    if (!found && count.late + count["on time"] === 0)
+    const isAbsent = !found || found.arrival === null;
+    if (round.quorum ? isAbsent : !found && count.late + count["on time"] === 0)
       return;
     const isLate = found && found.arrival - typical[i] > Math.max(0.25 * round.seconds, 0.02);
-    const mark = !found || found.arrival === null ? "missing" : isLate ? "late" : "on time";
+    const mark = isAbsent ? "missing" : isLate ? "late" : "on time";
     count[mark]++;
     pen.fillStyle = colors[mark];
     pen.globalAlpha = mark === "on time" ? 0.55 : 1;
@@ -629,38 +738,81 @@ function drawLane(canvas, all, typicals, worker) {
 
 /* -- All jobs -- */
 
+const GROUPS = [
+  ["Need attention", (job) => !["running", "idle", "finished", "shard"].includes(stateOf(job))],
+  ["Running", (job) => job.state === "running"],
+  ["Not begun", (job) => job.state === "idle"],
+  ["Coordinated by another server", (job) => job.state === "shard"],
+  ["Finished", () => true],
+];
+
+const onlyText = (only) => "This token shows only " +
+  (only.endsWith("*") ? `jobs whose names begin with ${only.slice(0, -1)}` : `the job ${only}`);
+
+/* The list is made once, so that it keeps its filter and its place while a job is shown. */
 class JobsView {
   constructor() {
-    this.view = show("jobs");
+    this.view = document.getElementById("jobs").content.firstElementChild.cloneNode(true);
+    this.filter = part(this.view, "filter");
+    this.filter.addEventListener("input", () => this.draw());
+    this.headings = GROUPS.map(([title]) => element("h2", {}, title));
+    this.links = new Map(); // by the name of the job
+  }
+
+  open() {
+    document.getElementById("view").replaceChildren(this.view);
     document.title = "gradfold";
+    this.focused?.focus({preventScroll: true});
+    scrollTo(0, this.scrollY ?? 0);
+    return this;
   }
 
-  async update(_, jobs) {
-    const order = ["no memory", "waiting", "running", "idle", "no workers", "cannot resume", "finished"];
-    jobs.sort((a, b) => order.indexOf(a.state) - order.indexOf(b.state) ||
-                        a.name.localeCompare(b.name));
-    part(this.view, "empty").hidden = jobs.length + problems.length > 0;
-    const list = this.view.querySelector(".jobs");
-    while (list.children.length > jobs.length)
-      list.lastChild.remove();
-    while (list.children.length < jobs.length)
-      list.append(element("li", {}, element(
-        "a", {}, element("i", {className: "dot"}), element("strong"),
-        element("span", {className: "sentence"}), element("span"))));
-    jobs.forEach((job, i) => {
-      const link = list.children[i].firstChild;
-      const [, title, state, total] = link.children;
-      link.className = stateClass(job.state);
-      if (link.hash !== `#${job.name}`)
-        link.href = `#${job.name}`;
-      setText(title, job.name);
-      const doing = sentence(job, job.missing_workers).join(" ");
-      setText(state, job.spread ? `${doing} · ${spreadText(job)}` : doing);
-      setText(total, job.elastic ? stepText(job) : roundsText(job.open_round));
-    });
+  async update(_, answer) {
+    this.answer = answer;
+    this.draw();
   }
 
-  close() {}
+  link(job) {
+    if (!this.links.has(job.name))
+      this.links.set(job.name, element(
+        "a", {href: `#${job.name}`}, element("i", {className: "dot"}),
+        element("strong", {}, job.name), element("span", {className: "sentence"}),
+        element("span", {className: "total"}), element("span", {className: "alarm"})));
+    const link = this.links.get(job.name), [, , state, total, warning] = link.children;
+    const doing = sentence(job, job.missing_workers).join(" ");
+    link.className = stateClass(stateOf(job));
+    setText(state, job.spread ? `${doing} · ${spreadText(job)}` : doing);
+    setText(total, totalText(job));
+    setText(warning, problemsOf(job).join("; "));
+    return link;
+  }
+
+  draw() {
+    const {jobs, address, only} = this.answer, word = this.filter.value.trim().toLowerCase();
+    const groups = GROUPS.map(() => []), names = new Set(jobs.map((job) => job.name));
+    for (const job of jobs.sort((a, b) => a.name.localeCompare(b.name, "en", {numeric: true})))
+      if (`${job.name} ${job.state}`.toLowerCase().includes(word))
+        groups[GROUPS.findIndex(([, has]) => has(job))].push(this.link(job));
+    for (const name of this.links.keys())
+      if (!names.has(name))
+        this.links.delete(name);
+    const rows = groups.flatMap((links, i) => links.length > 0 ? [this.headings[i], ...links] : []);
+    const list = this.view.querySelector(".jobs"), focused = document.activeElement;
+    if (rows.length !== list.children.length || rows.some((row, i) => row !== list.children[i])) {
+      list.replaceChildren(...rows);
+      focused.focus({preventScroll: true});
+    }
+    this.filter.parentNode.hidden = jobs.length === 0;
+    part(this.view, "empty").hidden = jobs.length + problems.length > 0 || Boolean(only);
+    setText(part(this.view, "note"), jobs.length > 0 && rows.length === 0
+      ? "No job matches." : only ? `${onlyText(only)}.` : "");
+    for (const e of this.view.querySelectorAll("[data-is=address]"))
+      setText(e, address ?? location.host);
+  }
+
+  close() {
+    Object.assign(this, {focused: document.activeElement, scrollY});
+  }
 }
 
 /* -- Members -- */
@@ -697,27 +849,44 @@ function drawMembers() {
 
 /* -- The dashboard -- */
 
+const jobsView = new JobsView();
 let view = null;
 let shown = null;
+let identity; // of the shown job. A new job with its name gets a new view
+
+function openView(name, job) {
+  if (name === shown && (!job || (job.run ?? job.created) === identity))
+    return;
+  view?.close();
+  view = name === "" ? jobsView.open() : new JobView(name);
+  if (name !== "" && name !== shown)
+    scrollTo(0, 0);
+  shown = name;
+  identity = job?.run ?? job?.created;
+}
+
+function errorText(error) {
+  if (error.name === "TimeoutError" || error.name === "AbortError")
+    return `no answer within ${timeText(ANSWER_MS / 1000)}`;
+  return `no answer: ${error.message}`;
+}
 
 async function update() {
   const server = document.getElementById("server");
   try {
     const name = decodeURIComponent(location.hash.slice(1));
-    const jobs = await getJobs();
-    const job = jobs.find((found) => found.name === name);
+    const answer = await getJobs();
+    const job = answer.jobs.find((found) => found.name === name);
     drawMembers();
-    if (name !== shown) {
-      view?.close();
-      view = name === "" ? new JobsView() : new JobView(name);
-      shown = name;
-    }
-    await view.update(job, jobs);
+    openView(name, job);
+    await view.update(job, answer);
     setText(server, problems.join("; ") || "live");
     server.className = problems.length > 0 ? "alarm" : "";
+    document.body.className = "";
   } catch (error) {
-    setText(server, `no answer: ${error.message}`);
+    setText(server, errorText(error));
     server.className = "alarm";
+    document.body.className = view ? "stale" : "";
   }
 }
 
@@ -729,6 +898,7 @@ function poll() {
   turn.then(() => setTimeout(poll, POLL_MS));
 }
 
+history.scrollRestoration = "manual";
 window.addEventListener("hashchange", () => { turn = turn.then(update); });
 document.addEventListener("visibilitychange", () => { turn = turn.then(update); });
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => { shown = null; });

@@ -1,9 +1,11 @@
 /* Summarizes the state of a job in one word, for `gradfoldctl status` and the dashboard. */
+#include <stdlib.h>
 #include <sys/param.h>
 
 #include "admin/admin_internal.h"
 #include "core/elastic/elastic_job.h"
 #include "core/record.h"
+#include "core/rounds/seats.h"
 
 enum {
     TIMEOUT_ROUNDS = 3, /* times the usual duration of a round */
@@ -13,15 +15,52 @@ enum {
 
 #define ON_OTHER_SERVER "shard" /* another server is the job's coordinator */
 
-/* The mean time of a round since the part was created or restored. 0: no round has closed. */
+static int compare_numbers(const void *a, const void *b)
+{
+    return (*(const uint64_t *)a > *(const uint64_t *)b) -
+           (*(const uint64_t *)a < *(const uint64_t *)b);
+}
+
+uint64_t lower_median(uint64_t *numbers, size_t n)
+{
+    qsort(numbers, n, sizeof *numbers, compare_numbers);
+    return n > 0 ? numbers[(n - 1) / 2] : 0;
+}
+
+uint64_t usual_exchange_ms(const struct part *part)
+{
+    struct recent_rounds recent = part->recent;
+    return lower_median(recent.exchange_ms, MIN(recent.n, RECENT_ROUNDS));
+}
+
+/* A median, so that an old stall does not hide a new one. 0: no round has closed. */
 static uint64_t usual_ms(const struct part *part)
 {
-    const struct round *closed = round_newest_closed(part);
-    if (closed == NULL)
-        return 0;
-    const uint64_t before = part->restored_round;
-    const uint64_t rounds = closed->number + 1 > before ? closed->number + 1 - before : 1;
-    return age_at(closed->closed_ms, part->created_ms) / rounds;
+    struct recent_rounds recent = part->recent;
+    return lower_median(recent.whole_ms, MIN(recent.n, RECENT_ROUNDS));
+}
+
+/* With a quorum, no round waits for a frozen worker, so only its own pace can tell. */
+bool pusher_is_lost(const struct part *part, const struct pusher *pusher, uint64_t now_ms)
+{
+    const struct seat *seat = seat_of(part, pusher->worker);
+    const uint64_t silence_ms = age_at(now_ms, pusher->heard_ms);
+    if (seat == NULL || seat->part == NULL || seat->has_left || part->job->ended_ms != 0)
+        return false;
+    if (seat->peer == NULL)
+        return silence_ms > WAIT_MS;
+    const uint64_t usual = MAX(pusher->gap_ms, usual_ms(part));
+    return part_has_quorum(part) && round_worker_missing(round_open(part), pusher->worker) &&
+           silence_ms > SILENCE_MS + TIMEOUT_ROUNDS * usual;
+}
+
+uint32_t lost_workers(const struct part *part, uint64_t now_ms, bool only_missing)
+{
+    uint32_t n = 0;
+    for (const struct pusher *p = part->pushers; p < part->pushers + part->n_pushers; p++)
+        n += pusher_is_lost(part, p, now_ms) &&
+             (!only_missing || round_worker_missing(round_open(part), p->worker));
+    return n;
 }
 
 /* The time since `since_ms` if it is much longer than a round takes, and else 0. */
@@ -31,23 +70,43 @@ static uint64_t unusual_silence_ms(const struct part *part, uint64_t since_ms, u
     return silence_ms > SILENCE_MS + TIMEOUT_ROUNDS * usual_ms(part) ? silence_ms : 0;
 }
 
+static struct activity finished_at(const struct part *part, uint64_t since_ms)
+{
+    return (struct activity){.state = "finished",
+                             .since_ms = since_ms,
+                             .earlier_ms = part->job->notes.finished_before_ms,
+                             .is_finished = true};
+}
+
+/* Initial and imported weights are a closed round. */
+static bool has_only_first_weights(const struct part *part, const struct round *closed)
+{
+    return part->rules.holds_weights &&
+           (part->restored ? closed->number == 0 : part->n_pushers == 0);
+}
+
 static struct activity plain_activity(const struct part *part, uint64_t now_ms)
 {
     const struct round *open = round_open(part);
     const struct round *closed = round_newest_closed(part);
     if (part->job->ended_ms != 0)
-        return (struct activity){.state = "finished", .since_ms = part->job->ended_ms};
+        return finished_at(part, part->job->ended_ms);
     if (open->pushes > 0) {
         const uint64_t waited_ms = age_at(now_ms, open->traces->pushed_ms);
-        const bool waits = waited_ms > WAIT_MS + TIMEOUT_ROUNDS * usual_ms(part);
+        const bool lacks_quorum =
+            lost_workers(part, now_ms, true) > part->rules.world_size - part->rules.quorum;
+        const bool waits = lacks_quorum || waited_ms > WAIT_MS + TIMEOUT_ROUNDS * usual_ms(part);
         return (struct activity){.state = waits ? "waiting" : "running",
                                  .since_ms = open->traces->pushed_ms,
                                  .silent_ms = waits ? waited_ms : 0,
                                  .misses_workers = waits};
     }
-    if (closed == NULL)
+    if (closed == NULL || has_only_first_weights(part, closed))
         return (struct activity){.state = "idle", .since_ms = open->opened_ms};
-    const uint64_t silent_ms = unusual_silence_ms(part, closed->closed_ms, now_ms);
+    const bool are_all_lost =
+        part->n_pushers > 0 && lost_workers(part, now_ms, false) == part->n_pushers;
+    const uint64_t silent_ms = are_all_lost ? age_at(now_ms, closed->closed_ms)
+                                            : unusual_silence_ms(part, closed->closed_ms, now_ms);
     return (struct activity){.state = silent_ms > 0 ? "no workers" : "running",
                              .since_ms = closed->closed_ms,
                              .silent_ms = silent_ms};
@@ -78,9 +137,12 @@ static struct activity elastic_job_activity(const struct elastic_job *elastic, u
     const struct round *open = round_open(part);
     const uint64_t pushed_ms = open->pushes > 0 ? open->traces->pushed_ms : open->opened_ms;
     if (elastic_job_is_finished(elastic))
-        return (struct activity){.state = "finished", .since_ms = pushed_ms};
+        return finished_at(part, pushed_ms);
     if (is_coordinated_elsewhere(elastic))
         return (struct activity){.state = ON_OTHER_SERVER, .since_ms = elastic->left_ms};
+    if (elastic->disputed_until != 0)
+        return (struct activity){
+            .state = "stopped", .since_ms = pushed_ms, .silent_ms = age_at(now_ms, pushed_ms)};
     const bool lacks_space = store_is_full && elastic->part->rules.durability == DURABILITY_SERVER;
     const char *reason = lacks_space ? RECORD_STORE_IS_FULL : NULL;
     /* Idle time is measured from the last push, so workers in a crash loop do not reset it. */

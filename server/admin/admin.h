@@ -59,6 +59,7 @@ struct admin_config {
     const struct core *core;
     uv_mutex_t *mutex; /* protects the core */
     const struct history *history;
+    const struct ip_address *workers_address; /* the first one; NULL: there is none */
     void (*fill)(void *context, struct admin_numbers *numbers); /* sets all numbers */
     void *context;
     struct log *log; /* may be NULL */

@@ -1,6 +1,6 @@
 /* What the files of this folder share. They call each other in one direction:
  * admin.c → tunnel.c → http.c → route.c → metrics.c, history.c → job_json.c →
- * answer.c, activity.c. */
+ * answer.c, warnings.c → activity.c. */
 #pragma once
 
 #include <microhttpd.h>
@@ -10,6 +10,11 @@
 #include "admin/text.h"
 #include "core/rounds/round.h"
 #include "unauthenticated/unauthenticated.h"
+
+#define TOKEN_FOR_BROWSER                                                                        \
+    "This server wants a token. Load the page again, and enter the token as the password, with " \
+    "any user name.\nTo make a token, run this on the server's machine: gradfoldctl token new "  \
+    "--role reader\n"
 
 /* How an HTTP client has connected. That decides what it must show: see route.c. */
 enum entrance {
@@ -102,7 +107,7 @@ void http_on_closed(uv_handle_t *handle);
 /* -- route.c -- */
 
 /* Queues the answer. Returns MHD_NO, which closes the connection, if memory is exhausted.
- * url: the path as the client sent it, without the query. */
+ * url: the path as the client sent it, without the query and the admin key. NULL: it lacks the key. */
 enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connection,
                               const struct http_peer *peer, const char *method, const char *url);
 
@@ -153,8 +158,17 @@ struct death;
  * struct elastic_job if it cannot resume. */
 bool part_shows_elastic_job(const struct part *part);
 
-/* Returns NAN if the round has no loss, or if `closed` is NULL. */
-double elastic_loss(const struct round *closed);
+/* Returns false if the round has no loss, or if `closed` is NULL. */
+bool elastic_read_loss(const struct round *closed, double *loss);
+
+/* Like elastic_read_loss(), for the last step of the job. */
+bool elastic_last_loss(const struct part *part, double *loss);
+
+/* Adds the member `scalars` to a JSON object. */
+void scalars_write(struct text *out, const struct kept_scalar *scalars, uint32_t n);
+
+/* Adds the member `metrics`, if a worker has reported any. `elastic` may be NULL. */
+void elastic_write_metrics(struct text *out, const struct elastic_job *elastic);
 
 /* The micro-batch in which most workers were lost. NULL: there is none, or the job is finished. */
 const struct death *elastic_death(const struct elastic_job *elastic);
@@ -181,14 +195,34 @@ void workers_write(struct text *out, const struct round *round, uint32_t most,
                    bool is(const struct round *, uint32_t));
 
 struct activity {
-    const char *state;  /* a word of the table of states in docs/reference/commands.md */
-    const char *reason; /* a sentence that explains the state; NULL: none */
-    uint64_t since_ms;  /* when the state began, on the core's clock */
+    const char *state;   /* a word of the table of states in docs/reference/commands.md */
+    const char *reason;  /* a sentence that explains the state; NULL: none */
+    uint64_t since_ms;   /* when the state began, on the core's clock */
+    uint64_t earlier_ms; /* for how long it had lasted before a restart of the server */
     /* How long an unfinished job has made no progress, if that is much longer than a round takes.
      * Else 0. */
     uint64_t silent_ms;
     bool misses_workers; /* some workers have pushed, and the others need longer than usual */
+    bool is_finished;
 };
 
-/* Needs the core's mutex. */
+/* These need the core's mutex. */
 struct activity activity_of(const struct part *part, uint64_t now_ms, bool store_is_full);
+
+/* The worker's connection has ended without a goodbye, or it has fallen silent. */
+bool pusher_is_lost(const struct part *part, const struct pusher *pusher, uint64_t now_ms);
+
+/* only_missing: counts only those whose final push the open round lacks. */
+uint32_t lost_workers(const struct part *part, uint64_t now_ms, bool only_missing);
+
+/* The usual time from the first offer of a round to its sums. */
+uint64_t usual_exchange_ms(const struct part *part);
+
+/* Sorts the numbers. Of two, the median is the lower one. 0: there is none. */
+uint64_t lower_median(uint64_t *numbers, size_t n);
+
+/* -- warnings.c -- */
+
+/* Adds the members `lost_workers`, `non_finite` and `warnings` to the JSON object of a part, if it
+ * has any. Needs the core's mutex. */
+void warnings_write(struct text *out, const struct part *part, uint64_t now_ms);

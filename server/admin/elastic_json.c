@@ -3,6 +3,7 @@
 #include <math.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/param.h>
 
 #include "admin/admin_internal.h"
 #include "admin/outlook.h"
@@ -11,7 +12,8 @@
 #include "core/elastic/tombstones.h"
 
 enum {
-    WORKERS_SHOWN = 1024 /* more workers would keep the core's mutex for too long */
+    WORKERS_SHOWN = 1024, /* more workers would keep the core's mutex for too long */
+    SLOW_FACTOR = 2       /* a worker that needs so many times the usual time is marked */
 };
 
 bool part_shows_elastic_job(const struct part *part)
@@ -20,21 +22,54 @@ bool part_shows_elastic_job(const struct part *part)
 }
 
 /* The node is checked, because a client can mark any node as the loss. */
-double elastic_loss(const struct round *closed)
+bool elastic_read_loss(const struct round *closed, double *loss)
 {
-    double loss = NAN;
     if (closed == NULL || closed->results == NULL)
-        return loss;
+        return false;
     for (size_t i = closed->part->tape.size; i-- > 0;) {
         const struct node *node = &closed->part->tape.nodes[i];
         if (!node->is_loss)
             continue;
-        if (node->dtype == DTYPE_F64 && node->ndim == 0 &&
-            closed->results->nodes[i].contributions > 0)
-            memcpy(&loss, closed->results->data + node->offset, sizeof loss);
-        break;
+        const bool has_loss = node->dtype == DTYPE_F64 && node->ndim == 0 &&
+                              closed->results->nodes[i].contributions > 0;
+        if (has_loss)
+            memcpy(loss, closed->results->data + node->offset, sizeof *loss);
+        return has_loss;
     }
-    return loss;
+    return false;
+}
+
+/* A finished job has no gradients any more. */
+bool elastic_last_loss(const struct part *part, double *loss)
+{
+    const struct round *closed = round_newest_closed(part);
+    if (part_takes_partial_sums(part) && closed != NULL && closed->results != NULL)
+        return elastic_read_loss(closed, loss);
+    if (part->job->notes.has_loss)
+        *loss = part->job->notes.loss;
+    return part->job->notes.has_loss;
+}
+
+void scalars_write(struct text *out, const struct kept_scalar *scalars, uint32_t n)
+{
+    text_add(out, ",\"scalars\":{");
+    for (uint32_t i = 0; i < n; i++) {
+        text_add(out, i == 0 ? "" : ",");
+        text_json(out, scalars[i].name);
+        text_add(out, ":");
+        text_real(out, scalars[i].value);
+    }
+    text_add(out, "}");
+}
+
+void elastic_write_metrics(struct text *out, const struct elastic_job *elastic)
+{
+    if (elastic == NULL || elastic->statistics.n_metrics == 0)
+        return;
+    text_format(out, ",\"metrics\":{\"step\":%" PRIu64,
+                MIN(elastic->statistics.metrics_step, INT64_MAX));
+    scalars_write(out, elastic->statistics.metrics, elastic->statistics.n_metrics);
+    text_add(out, "}");
 }
 
 const struct death *elastic_death(const struct elastic_job *elastic)
@@ -200,8 +235,12 @@ void elastic_write_summary(struct text *out, const struct part *part, uint64_t n
 {
     const struct elastic_job *elastic = part->job->elastic;
     text_bool(out, "elastic", true);
+    double loss = NAN;
+    if (elastic_last_loss(part, &loss) && !isfinite(loss))
+        text_bool(out, "loss_is_non_finite", true);
     text_key(out, "loss");
-    text_real(out, elastic_loss(round_newest_closed(part)));
+    text_real(out, loss);
+    elastic_write_metrics(out, elastic);
     text_number(out, "step",
                 elastic != NULL ? elastic_job_steps_done(elastic) : round_open(part)->number);
     text_number(out, "live_workers", elastic != NULL ? elastic->n_workers : 0);
@@ -241,7 +280,18 @@ static const char *worker_activity(const struct worker *worker)
     return worker->status.is_idle ? "idle" : "updating";
 }
 
-static void write_live_worker(struct text *out, const struct worker *worker, uint64_t now_ms)
+static uint64_t usual_microbatch_us(const struct elastic_job *elastic)
+{
+    uint64_t times[WORKERS_SHOWN];
+    size_t n = 0;
+    for (size_t i = 0; i < elastic->n_workers && n < WORKERS_SHOWN; i++)
+        if (elastic->workers[i]->microbatch_us > 0)
+            times[n++] = elastic->workers[i]->microbatch_us;
+    return lower_median(times, n);
+}
+
+static void write_live_worker(struct text *out, const struct worker *worker, uint64_t usual_us,
+                              uint64_t now_ms)
 {
     text_add(out, "{\"name\":");
     text_json(out, worker->name);
@@ -250,6 +300,8 @@ static void write_live_worker(struct text *out, const struct worker *worker, uin
     if (worker->status.is_computing)
         text_number(out, "microbatch", worker->computing);
     text_number(out, "microbatch_us", worker->status.microbatch_us);
+    if (usual_us > 0 && worker->status.microbatch_us / usual_us >= SLOW_FACTOR)
+        text_number(out, "slowdown", worker->status.microbatch_us / usual_us);
     text_number(out, "microbatches", worker->assigned);
     text_number(out, "microbatches_before", worker->assigned_before);
     write_step_times(out, &worker->times);
@@ -268,10 +320,11 @@ static bool microbatch_is_open(const struct round *round, uint32_t microbatch)
 void elastic_write_details(struct text *out, const struct part *part, uint64_t now_ms)
 {
     const struct elastic_job *elastic = part->job->elastic;
+    const uint64_t usual_us = elastic != NULL ? usual_microbatch_us(elastic) : 0;
     text_add(out, ",\"workers\":[");
     for (size_t i = 0; elastic != NULL && i < elastic->n_workers && i < WORKERS_SHOWN; i++) {
         text_add(out, i == 0 ? "" : ",");
-        write_live_worker(out, worker_at(elastic, i), now_ms);
+        write_live_worker(out, worker_at(elastic, i), usual_us, now_ms);
     }
     text_add(out, "],\"events\":[");
     if (elastic != NULL)

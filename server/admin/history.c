@@ -1,67 +1,38 @@
 #include "admin/history.h"
 
-#include <fcntl.h>
 #include <inttypes.h>
-#include <limits.h>
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/uio.h>
+#include <sys/param.h>
 #include <time.h>
-#include <unistd.h>
-#include <xxhash.h>
 
 #include "admin/admin_internal.h"
+#include "admin/history_files.h"
 #include "base/stored_format.h"
+#include "core/elastic/elastic_job.h"
+#include "core/rounds/traces.h"
 
 enum {
     HISTORY_FORMAT = 1,
-    HISTORY_BYTES = 16 << 20,
-    FILE_BYTES = 8 << 20,   /* size limit of each of the two history files */
-    ANSWER_BYTES = 1 << 20, /* a longer answer keeps the core's mutex for too long */
-    NODES_MAX = 512,        /* nodes of a round whose norm is written */
-    SHARES = 1024,
-    BURST = 1000,         /* entries that a job may add at once */
+    NODES_MAX = 512,      /* nodes of a round whose norm is written */
+    BURST = 1100,         /* entries that a job may add at once */
     ENTRIES_A_SECOND = 2, /* entries that a job may add after its burst */
-    DAY_S = 86400,
+    LAST_ROUND_MS = 500   /* a round that no other has followed for so long is always added */
 };
 
-enum entry_kind {
-    ENTRY_ROUND = 'R',
-    ENTRY_EVENT = 'E'
-};
-
-struct history_entry {
-    struct list link; /* share.entries */
-    uint64_t id;
-    enum entry_kind kind;
-    size_t bytes;       /* bytes of the entry, with its name and its object */
-    const char *object; /* JSON; lies behind the name */
-    char job[];
-};
-
-/* The entries and limits of all jobs whose names have the same hash: nearly always of one job. */
-struct history_share {
-    struct list entries; /* struct history_entry.link, ascending by id */
-    uint64_t bytes;      /* bytes of the entries in this share */
-    double credit;       /* entries that may still be added */
-    double credited_s;   /* when the credit was computed */
-    uint64_t waited;     /* 1 + the last round with an event about missing workers */
+/* The credit that an entry must leave for more telling ones. */
+enum reserve {
+    RESERVE_OF_EVENT = 0,
+    RESERVE_OF_FAULTY_ROUND = 30,
+    RESERVE_OF_ROUND_WITH_NORMS = 60,
+    RESERVE_OF_ROUND = 100
 };
 
 struct history {
-    struct history_share shares[SHARES];
-    uint64_t bytes; /* bytes of the entries in all shares */
-    uint64_t last_id;
-
-    /* The thread that writes the file `history`. A full file becomes `history.old`. */
-    uv_mutex_t *mutex;   /* the core's; NULL: there is no thread, and nothing is saved */
-    struct text unsaved; /* lines for the file */
-    char path[PATH_MAX], old_path[PATH_MAX];
-    uv_thread_t writer;
-    uv_cond_t end_writer;
-    bool ending;
+    struct history_store store;
+    struct history_files files;
 };
 
 static double clock_s(void)
@@ -73,110 +44,51 @@ static double clock_s(void)
 
 /* -- Entries -- */
 
-static size_t share_index(const char *job)
+static uint64_t next_id(struct history *h)
 {
-    return XXH3_64bits(job, strlen(job)) % SHARES;
+    const uint64_t now_us = (uint64_t)(clock_s() * 1e6);
+    return h->store.last_id = MAX(now_us, h->store.last_id + 1);
 }
 
-static struct history_entry *entry_of(const struct list *link)
+static bool take_credit(struct job_history *job, enum reserve reserve)
 {
-    return list_entry(link, struct history_entry, link);
-}
-
-/* Drops the oldest entry of the job that has the most bytes. So no job can push out the
- * history of the others. */
-static void drop_from_largest(struct history *h)
-{
-    struct history_share *largest = h->shares;
-    for (size_t i = 1; i < SHARES; i++)
-        if (h->shares[i].bytes > largest->bytes)
-            largest = &h->shares[i];
-    struct history_entry *oldest = entry_of(largest->entries.next);
-    h->bytes -= oldest->bytes;
-    largest->bytes -= oldest->bytes;
-    list_remove(&oldest->link);
-    free(oldest);
-}
-
-static void add_entry(struct history *h, enum entry_kind kind, uint64_t id, const char *job,
-                      const char *object)
-{
-    struct history_share *share = &h->shares[share_index(job)];
-    const size_t job_bytes = strlen(job) + 1;
-    const size_t object_bytes = strlen(object) + 1;
-    const size_t bytes = sizeof(struct history_entry) + job_bytes + object_bytes;
-    struct history_entry *entry = id > h->last_id ? malloc(bytes) : NULL;
-    if (entry == NULL)
-        return;
-    *entry = (struct history_entry){.id = id, .kind = kind, .bytes = bytes};
-    memcpy(entry->job, job, job_bytes);
-    entry->object = memcpy(entry->job + job_bytes, object, object_bytes);
-    list_append(&share->entries, &entry->link);
-    h->last_id = id;
-    h->bytes += bytes;
-    share->bytes += bytes;
-    while (h->bytes > HISTORY_BYTES)
-        drop_from_largest(h);
-}
-
-static bool may_add(struct history *h, const struct part *part)
-{
-    struct history_share *share = &h->shares[share_index(part->job->name)];
     const double now = clock_s();
-    const double earned = (now - share->credited_s) * ENTRIES_A_SECOND; /* at first, since 1970 */
-    share->credit = fmin(share->credit + fmax(earned, 0), BURST);
-    share->credited_s = now;
-    if (part->internal || share->credit < 1)
+    const double earned = (now - job->credited_s) * ENTRIES_A_SECOND; /* at first, since 1970 */
+    job->credit = fmin(job->credit + fmax(earned, 0), BURST);
+    job->credited_s = now;
+    if (job->credit < 1 + (double)reserve)
         return false;
-    share->credit -= 1;
+    job->credit -= 1;
     return true;
 }
 
-/* Begins a JSON object. Its id is the time in microseconds, so that it also grows when the server
- * is restarted. */
-static uint64_t begin_object(const struct history *h, struct text *object,
-                             const struct round *round)
+/* Begins a JSON object, and returns its id. age_ms: how long ago it has happened */
+static uint64_t begin_object(struct history *h, struct text *object, const struct round *round,
+                             uint64_t age_ms)
 {
-    double now = clock_s();
-    uint64_t id = (uint64_t)(now * 1e6);
-    id = id > h->last_id ? id : h->last_id + 1;
+    const uint64_t id = next_id(h);
     text_format(object, "{\"id\":%" PRIu64, id);
     text_string(object, "job", round->part->job->name);
     text_string(object, "part", round->part->name);
     text_number(object, "number", round->part->number);
     text_number(object, "round", round->number);
-    text_format(object, ",\"time\":%.3f", now);
+    text_format(object, ",\"time\":%.4f", clock_s() - (double)age_ms / 1000);
     return id;
 }
 
 /* Takes the memory of the text. */
-static void end_object(struct history *h, enum entry_kind kind, uint64_t id, const char *job,
-                       struct text *object)
+static void end_object(struct history *h, struct job_history *job, enum entry_kind kind,
+                       uint64_t id, struct text *object)
 {
     text_add_bytes(object, "}", sizeof "}");
-    if (!object->failed)
-        add_entry(h, kind, id, job, object->bytes);
-    if (!object->failed && h->mutex != NULL) {
-        text_format(&h->unsaved, "%c %" PRIu64 " %s %zu ", kind, id, job, object->length - 1);
-        text_add(&h->unsaved, object->bytes);
-        text_add(&h->unsaved, "\n");
+    if (!object->failed) {
+        history_store_add(&h->store, job, kind, id, object->bytes);
+        history_files_add_last_entry(&h->files, job);
     }
     text_free(object);
 }
 
-/* -- Rounds and events -- */
-
-static void write_scalars(struct text *out, const struct worker_trace *trace)
-{
-    text_add(out, ",\"scalars\":{");
-    for (uint32_t i = 0; i < trace->n_scalars; i++) {
-        text_add(out, i == 0 ? "" : ",");
-        text_json(out, trace->scalars[i].name);
-        text_add(out, ":");
-        text_real(out, trace->scalars[i].value);
-    }
-    text_add(out, "}");
-}
+/* -- Rounds -- */
 
 /* arrival: seconds from the opening of the round to the final push */
 static void write_arrivals(struct text *out, const struct traces *traces, uint64_t opened_ms)
@@ -192,7 +104,7 @@ static void write_arrivals(struct text *out, const struct traces *traces, uint64
         text_key(out, "norm");
         text_real(out, traces->skips_norms ? NAN : sqrt(trace->squares));
         text_number(out, "repeats", trace->repeats);
-        write_scalars(out, trace);
+        scalars_write(out, trace->scalars, trace->n_scalars);
         text_add(out, "}");
     }
     text_add(out, "]");
@@ -208,158 +120,177 @@ static void write_norms(struct text *out, const struct round *round, size_t node
     text_add(out, "]");
 }
 
-void history_add_round(struct history *h, const struct round *round)
+static void write_step(struct text *out, const struct round *round)
+{
+    double loss = NAN;
+    const bool has_loss = elastic_read_loss(round, &loss);
+    text_add(out, ",\"workers\":[]");
+    text_key(out, "loss");
+    text_real(out, loss);
+    if (has_loss && !isfinite(loss))
+        text_bool(out, "non_finite", true);
+    text_number(out, "skipped_microbatches", round->skipped);
+    elastic_write_metrics(out, round->part->job->elastic);
+}
+
+static void add_round(struct history *h, struct job_history *job, const struct round *round,
+                      uint64_t age_ms)
 {
     const struct part *part = round->part;
     struct text object = {0};
-    if (part != job_main_part(part->job) || !may_add(h, part))
-        return;
-    uint64_t id = begin_object(h, &object, round);
+    const uint64_t id = begin_object(h, &object, round, age_ms);
     text_key(&object, "seconds");
     text_real(&object, (double)(round->closed_ms - round->opened_ms) / 1000);
     text_number(&object, "pushes", round->pushes);
     text_number(&object, "bytes", round->bytes);
-    if (part_shows_elastic_job(part)) {
-        text_add(&object, ",\"workers\":[]");
-        text_key(&object, "loss");
-        text_real(&object, elastic_loss(round));
-        text_number(&object, "skipped_microbatches", round->skipped);
-    } else {
+    if (part_shows_elastic_job(part))
+        write_step(&object, round);
+    else
         write_arrivals(&object, round->traces, round->opened_ms);
-    }
+    if (part_has_quorum(part))
+        text_bool(&object, "quorum", true);
     write_norms(&object, round, round->traces->skips_norms ? 0 : part->tape.size);
-    end_object(h, ENTRY_ROUND, id, part->job->name, &object);
+    end_object(h, job, ENTRY_ROUND, id, &object);
+    job->next_round = round->number + 1;
+}
+
+static enum reserve reserve_of(const struct round *round)
+{
+    if (round->traces->has_non_finite)
+        return RESERVE_OF_FAULTY_ROUND;
+    return round->traces->skips_norms ? RESERVE_OF_ROUND : RESERVE_OF_ROUND_WITH_NORMS;
+}
+
+static bool has_history(const struct part *part)
+{
+    return !part->internal && part == job_main_part(part->job);
+}
+
+void history_add_round(struct history *h, const struct round *round)
+{
+    struct job *of_core = round->part->job;
+    struct job_history *job =
+        has_history(round->part) ? history_store_job(&h->store, of_core->name) : NULL;
+    double loss;
+    if (job == NULL)
+        return;
+    if (part_shows_elastic_job(round->part) && elastic_read_loss(round, &loss)) {
+        of_core->notes.has_loss = true;
+        job->facts.loss = of_core->notes.loss = loss;
+        traces_note_number(round, "loss", loss, NO_WORKER, round->closed_ms);
+    }
+    if (take_credit(job, reserve_of(round)))
+        add_round(h, job, round, 0);
+    history_store_trim(&h->store);
+}
+
+/* -- Events -- */
+
+static void add_event(struct history *h, struct job_history *job, const struct part *part,
+                      const char *event, const char *detail)
+{
+    struct text object = {0};
+    if (job == NULL || !take_credit(job, RESERVE_OF_EVENT))
+        return;
+    const uint64_t id = begin_object(h, &object, round_open(part), 0);
+    text_string(&object, "event", event);
+    text_string(&object, "detail", detail);
+    end_object(h, job, ENTRY_EVENT, id, &object);
 }
 
 void history_add_event(struct history *h, const struct part *part, const char *event,
                        const char *detail)
 {
-    struct text object = {0};
-    if (part->deleted || !may_add(h, part))
+    if (!part->deleted && !part->internal)
+        add_event(h, history_store_job(&h->store, part->job->name), part, event, detail);
+    history_store_trim(&h->store);
+}
+
+static void add_wait(struct history *h, struct job_history *job, const struct round *open)
+{
+    struct text workers = {0};
+    const bool is_one = open->part->rules.world_size - open->n_final == 1;
+    text_add(&workers, is_one ? "worker " : "workers ");
+    workers_write(&workers, open, MISSING_SHOWN, round_worker_missing);
+    text_add_bytes(&workers, "", 1);
+    if (!workers.failed && open->n_final < open->part->rules.world_size)
+        add_event(h, job, open->part, "workers missing", workers.bytes);
+    text_free(&workers);
+}
+
+/* -- Jobs -- */
+
+/* An elastic job is made again after a failover, or when a server has forgotten it. */
+void history_note_creation(struct history *h, const struct part *part)
+{
+    const uint64_t run = part->kind == PART_CHECKPOINT ? part->uid : part->placement.run;
+    struct job_history *job = history_store_job(&h->store, part->job->name);
+    if (job == NULL)
         return;
-    uint64_t id = begin_object(h, &object, round_open(part));
-    text_string(&object, "event", event);
-    text_string(&object, "detail", detail);
-    end_object(h, ENTRY_EVENT, id, part->job->name, &object);
+    const bool is_new = run != 0 ? run != job->facts.run : part->job->n_parts == 1;
+    if (is_new) {
+        history_store_clear(&h->store, job);
+        job->facts.created = next_id(h);
+        job->facts.run = run;
+        history_files_add_facts(&h->files, job);
+    }
+    part->job->notes.created = job->facts.created;
+    history_store_trim(&h->store);
 }
 
-void history_note_missing(struct history *h, const struct core *core, uint64_t now_ms)
+static void review_job(struct history *h, struct job_history *job, const struct part *part,
+                       uint64_t now_ms, bool is_last)
 {
-    for (const struct job *job = NULL; (job = core_next_job(core, job)) != NULL;) {
-        const struct round *open = round_open(job_main_part(job));
-        struct history_share *share = &h->shares[share_index(job->name)];
-        if (!activity_of(open->part, now_ms, false).misses_workers ||
-            share->waited == open->number + 1)
-            continue;
-        share->waited = open->number + 1;
-        struct text workers = {0};
-        workers_write(&workers, open, MISSING_SHOWN, round_worker_missing);
-        text_add_bytes(&workers, "", 1);
-        if (!workers.failed && workers.length > 1)
-            history_add_event(h, open->part, "workers missing", workers.bytes);
-        text_free(&workers);
+    const struct activity activity = activity_of(part, now_ms, false);
+    const struct round *closed = round_newest_closed(part), *open = round_open(part);
+    const struct job_facts before = job->facts;
+    if (closed != NULL && closed->traces->has_offers && closed->number + 1 != job->next_round &&
+        !part->internal && (is_last || age_at(now_ms, closed->closed_ms) >= LAST_ROUND_MS))
+        add_round(h, job, closed, age_at(now_ms, closed->closed_ms));
+    if (activity.misses_workers && !part->internal && job->facts.waited != open->number + 1) {
+        job->facts.waited = open->number + 1;
+        add_wait(h, job, open);
     }
+    if (!activity.is_finished)
+        job->facts.finished = part->job->notes.finished_before_ms = 0;
+    else if (job->facts.finished == 0)
+        job->facts.finished = next_id(h) - 1000 * age_at(now_ms, activity.since_ms);
+    if (job->facts.waited != before.waited || job->facts.finished != before.finished)
+        history_files_add_facts(&h->files, job);
 }
 
-/* -- Reading -- */
-
-/* Writes the job's entries of one kind, from the link `from` up to `end`. False: there are
- * none. */
-static bool write_entries(const char *job, enum entry_kind kind, const struct list *from,
-                          const struct list *end, struct text *out)
+void history_review(struct history *h, uint64_t now_ms, bool is_last)
 {
-    bool found = false;
-    for (; from != end; from = from->next) {
-        if (entry_of(from)->kind != kind || strcmp(entry_of(from)->job, job) != 0)
-            continue;
-        text_add(out, found ? ",\n" : "\n");
-        text_add(out, entry_of(from)->object);
-        found = true;
+    for (const struct job *job = NULL; (job = core_next_job(h->store.core, job)) != NULL;) {
+        struct job_history *known = history_store_job(&h->store, job->name);
+        if (known != NULL)
+            review_job(h, known, job_main_part(job), now_ms, is_last);
     }
-    return found;
+    history_store_trim(&h->store);
+}
+
+/* A job that has finished just before a crash has only the time of its last entry. */
+static void restore_job(struct history *h, struct job_history *job, const struct part *part)
+{
+    struct job_notes *notes = &part->job->notes;
+    const bool is_finished = activity_of(part, part->created_ms, false).is_finished;
+    if (is_finished && job->facts.finished == 0) {
+        job->facts.finished = job_history_last_id(job);
+        history_files_add_facts(&h->files, job);
+    }
+    notes->created = job->facts.created;
+    if (is_finished && job->facts.finished != 0) {
+        notes->finished_before_ms = age_at(next_id(h), job->facts.finished) / 1000;
+        notes->has_loss = isfinite(job->facts.loss);
+        notes->loss = job->facts.loss;
+    }
+    add_event(h, job, part, "server restarted",
+              is_finished ? "the job had finished" : "the job continues");
 }
 
 bool history_write(const struct history *h, const char *job, uint64_t after, struct text *out)
 {
-    const struct list *head = &h->shares[share_index(job)].entries;
-    const struct list *from = head;
-    while (from->prev != head && entry_of(from->prev)->id > after)
-        from = from->prev;
-    const struct list *end = from;
-    for (uint64_t bytes = 0; end != head && bytes < ANSWER_BYTES; end = end->next)
-        bytes += entry_of(end)->bytes;
-    text_add(out, "{\"rounds\":[");
-    bool found = write_entries(job, ENTRY_ROUND, from, end, out);
-    text_add(out, "],\"events\":[");
-    found |= write_entries(job, ENTRY_EVENT, from, end, out);
-    text_add(out, "]");
-    text_number(out, "last",
-                end != head          ? entry_of(end->prev)->id
-                : after > h->last_id ? after
-                                     : h->last_id);
-    text_bool(out, "more", end != head);
-    text_add(out, "}\n");
-    return found || after > 0;
-}
-
-/* -- The files -- */
-
-static void read_line(struct history *h, const char *line)
-{
-    char kind;
-    char job[LIMIT_NAME + 1];
-    uint64_t id;
-    size_t bytes;
-    int at = 0;
-    int n = sscanf(line, "%c %" SCNu64 " %255s %zu %n", &kind, &id, job, &bytes, &at);
-    if (n == 4 && at > 0 && strlen(line + at) == bytes &&
-        id < (uint64_t)((clock_s() + DAY_S) * 1e6))
-        add_entry(h, kind == 'E' ? ENTRY_EVENT : ENTRY_ROUND, id, job, line + at);
-}
-
-static void read_lines(struct history *h, const char *path)
-{
-    FILE *file = fopen(path, "re");
-    char *line = NULL;
-    size_t room = 0;
-    ssize_t n;
-    while (file != NULL && (n = getline(&line, &room, file)) > 0)
-        if (line[n - 1] == '\n') { /* the last one may be incomplete */
-            line[n - 1] = '\0';
-            read_line(h, line);
-        }
-    free(line);
-    if (file != NULL)
-        fclose(file);
-}
-
-/* On a full disk, lines are lost. A line that was cut off must not continue in the next one. */
-static void write_lines(const struct history *h, const struct text *lines)
-{
-    const struct iovec parts[] = {{"\n", 1}, {lines->bytes, lines->length}};
-    const int fd = open(h->path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
-    if (fd < 0)
-        return;
-    if (writev(fd, parts, 2) > 0 && lseek(fd, 0, SEEK_CUR) > FILE_BYTES)
-        (void)!rename(h->path, h->old_path);
-    close(fd);
-}
-
-static void run_writer(void *history)
-{
-    struct history *h = history;
-    for (bool last = false; !last;) {
-        uv_mutex_lock(h->mutex);
-        if (!h->ending)
-            uv_cond_timedwait(&h->end_writer, h->mutex, UINT64_C(1000000000));
-        struct text lines = h->unsaved;
-        h->unsaved = (struct text){0};
-        last = h->ending;
-        uv_mutex_unlock(h->mutex);
-        if (!lines.failed && lines.length > 0)
-            write_lines(h, &lines);
-        text_free(&lines);
-    }
+    return history_store_write(&h->store, job, after, out);
 }
 
 enum code history_check_format(const char *folder, struct error *error)
@@ -374,28 +305,23 @@ enum code history_check_format(const char *folder, struct error *error)
     return code;
 }
 
-void history_open(struct history *h, const char *folder, const struct core *core, uv_mutex_t *mutex)
+void history_open(struct history *h, const char *folder, uv_mutex_t *mutex)
 {
-    snprintf(h->path, sizeof h->path, "%s/history", folder);
-    snprintf(h->old_path, sizeof h->old_path, "%s/history.old", folder);
-    read_lines(h, h->old_path);
-    read_lines(h, h->path);
-    h->mutex = mutex;
-    for (const struct job *job = NULL; (job = core_next_job(core, job)) != NULL;)
-        if (job_main_part(job)->restored)
-            history_add_event(h, job_main_part(job), "server restarted", "the job continues");
-    if (uv_thread_create(&h->writer, run_writer, h) != 0)
-        h->mutex = NULL;
+    history_files_open(&h->files, folder, &h->store, mutex);
+    uv_mutex_lock(mutex);
+    for (const struct job *job = NULL; (job = core_next_job(h->store.core, job)) != NULL;) {
+        struct job_history *known = history_store_job(&h->store, job->name);
+        if (known != NULL && job_main_part(job)->restored)
+            restore_job(h, known, job_main_part(job));
+    }
+    uv_mutex_unlock(mutex);
 }
 
-struct history *history_new(void)
+struct history *history_new(const struct core *core)
 {
     struct history *h = calloc(1, sizeof *h);
-    if (h == NULL)
-        return NULL;
-    for (size_t i = 0; i < SHARES; i++)
-        list_init(&h->shares[i].entries);
-    must(uv_cond_init(&h->end_writer) == 0); /* cannot fail on Linux */
+    if (h != NULL)
+        history_store_init(&h->store, core);
     return h;
 }
 
@@ -403,17 +329,7 @@ void history_free(struct history *h)
 {
     if (h == NULL)
         return;
-    if (h->mutex != NULL) {
-        uv_mutex_lock(h->mutex);
-        h->ending = true;
-        uv_cond_signal(&h->end_writer);
-        uv_mutex_unlock(h->mutex);
-        uv_thread_join(&h->writer);
-    }
-    for (size_t i = 0; i < SHARES; i++)
-        list_each (link, &h->shares[i].entries)
-            free(entry_of(link));
-    uv_cond_destroy(&h->end_writer);
-    text_free(&h->unsaved);
+    history_files_close(&h->files);
+    history_store_free(&h->store);
     free(h);
 }

@@ -2,12 +2,12 @@
  *
  * 1. When a round closes, its times, gradients and scalars are written down as JSON. So are refused
  *    pushes and missing workers. Of jobs with many short rounds, only some rounds are kept.
- * 2. When all entries together exceed HISTORY_BYTES, the job with the most bytes loses its
- *    oldest ones. Entries of deleted jobs stay until then.
+ * 2. The entries of a deleted job stay until a new job takes its name, or all entries together
+ *    exceed 16 MiB. If that is not enough, the rounds of the largest jobs are thinned.
  * 3. With a state directory, a thread writes new entries to a file once a second, and a restarted
  *    server reads them again. Nothing but the dashboard depends on it.
  *
- * While the server runs, all functions but history_free() need the core's mutex. */
+ * While the server runs, all functions but history_open() and history_free() need the core's mutex. */
 #pragma once
 
 #include <uv.h>
@@ -19,7 +19,7 @@
 struct history;
 
 /* Returns NULL without memory. */
-struct history *history_new(void);
+struct history *history_new(const struct core *core);
 
 /* Writes the last entries to the file. NULL is allowed. */
 void history_free(struct history *history);
@@ -29,8 +29,10 @@ enum code history_check_format(const char *folder, struct error *error);
 
 /* Reads the files of an earlier server, and adds new entries to them. The first ones tell that the
  * jobs of the core were restored. Call it before other threads use the core. mutex: of the core */
-void history_open(struct history *history, const char *folder, const struct core *core,
-                  uv_mutex_t *mutex);
+void history_open(struct history *history, const char *folder, uv_mutex_t *mutex);
+
+/* A client has created the part. If that begins a new job, its name gets an empty history. */
+void history_note_creation(struct history *history, const struct part *part);
 
 /* Adds a closed round, if it belongs to the main part of its job. Internal parts have no
  * history. */
@@ -40,9 +42,9 @@ void history_add_round(struct history *history, const struct round *round);
 void history_add_event(struct history *history, const struct part *part, const char *event,
                        const char *detail);
 
-/* Adds an event for each job that waits for workers in its open round, once for a round. now_ms: on
- * the core's clock */
-void history_note_missing(struct history *history, const struct core *core, uint64_t now_ms);
+/* Call it once a second, and before the server ends. Notes which jobs wait or have finished, and
+ * adds the last round of those that pause. now_ms: on the core's clock */
+void history_review(struct history *history, uint64_t now_ms, bool is_last);
 
 /* Writes a JSON object with the rounds and events of the job. after: only entries with a larger id.
  * An answer can end before the newest entry: then `more` is true, and the reader continues after

@@ -85,13 +85,13 @@ static struct http_connection *http_connection_of(struct MHD_Connection *connect
     return info != NULL ? info->socket_context : NULL;
 }
 
-/* Returns the path behind "/KEY", or "" if it does not begin so. key NULL: the whole path. */
+/* Returns the path behind "/KEY", or NULL if it does not begin so. key NULL: the whole path. */
 static const char *http_skip_key(const char *url, const char *key)
 {
     if (key == NULL)
         return url;
     const size_t n = strlen(key);
-    return strlen(url) > n && CRYPTO_memcmp(url + 1, key, n) == 0 ? url + 1 + n : "";
+    return strlen(url) > n && CRYPTO_memcmp(url + 1, key, n) == 0 ? url + 1 + n : NULL;
 }
 
 /* libmicrohttpd calls this function after the headers of a request, for each part of its body, and
@@ -116,7 +116,7 @@ static enum MHD_Result http_on_request(void *context, struct MHD_Connection *con
     admin->answering++;
     admin->requests++;
     log_debug(admin->config.log, LOG_GROUP_ADMIN, "request", LOG_TEXT("method", method),
-              LOG_TEXT("path", url));
+              LOG_TEXT("path", url != NULL ? url : ""));
     if (route_allows(method))
         return MHD_YES;
     return route_request(admin, connection, &c->peer, method, url);

@@ -13,8 +13,11 @@
  *
  * The core keeps running between two pieces. Each round shows the state at the time of its piece.
  * Rounds that were retired meanwhile are missing. */
+#include <limits.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 #include "admin/admin_internal.h"
 #include "core/requests/kv.h"
@@ -62,6 +65,9 @@ static void write_spread(struct text *out, const struct part *part)
     text_number(out, "servers", part->spread.servers);
     text_number(out, "nodes", part->spread.model_nodes);
     text_number(out, "gradient_bytes", bytes);
+    text_format(out, ",\"slowest\":{\"share\":%u", part->number);
+    text_number(out, "exchange_ms", usual_exchange_ms(part));
+    text_add(out, "}");
     if (open != NULL) {
         text_number(out, "round", open->number);
         text_bool(out, "has_pushes", open->pushes > 0);
@@ -102,11 +108,14 @@ static void write_part(struct text *out, const struct core *core, const struct p
     text_number(out, "number", part->number);
     text_bool(out, "internal", part->internal);
     text_string(out, "state", activity->state);
-    text_number(out, "state_ms", age_at(now_ms, activity->since_ms));
+    text_number(out, "state_ms", age_at(now_ms, activity->since_ms) + activity->earlier_ms);
+    text_number(out, "created", part->job->notes.created);
     text_number(out, "age_ms", age_at(now_ms, part->created_ms));
     text_number(out, "job_memory_bytes", core_memory_held(core, part->job));
-    if (!part->deleted)
+    if (!part->deleted) {
         write_notice(out, part->job);
+        warnings_write(out, part, now_ms);
+    }
     if (activity->reason != NULL)
         text_string(out, "reason", activity->reason);
     if (part_shows_elastic_job(part))
@@ -348,6 +357,35 @@ static struct job_stream *stream_new(const struct admin *admin)
     return s;
 }
 
+/* Workers cannot connect to the address that stands for all addresses. */
+static void write_address(struct text *out, const struct ip_address *address)
+{
+    char host[HOST_NAME_MAX + 1], text[sizeof host + sizeof address->text];
+    if (address == NULL)
+        return;
+    const bool is_any =
+        strncmp(address->text, "0.0.0.0:", 8) == 0 || strncmp(address->text, "[::]:", 5) == 0;
+    const bool has_host = is_any && gethostname(host, sizeof host) == 0;
+    snprintf(text, sizeof text, "%s%s", has_host ? host : "",
+             has_host ? strrchr(address->text, ':') : address->text);
+    text_add(out, "\"address\":");
+    text_json(out, text);
+    text_add(out, ",");
+}
+
+static void write_visible_jobs(struct text *out, const struct principal *principal)
+{
+    const struct rights *rights = &principal->rights;
+    char names[RIGHTS_JOB_MAX + 2];
+    if (principal->trusted || (rights->job_bytes == 0 && rights->job_goes_on))
+        return;
+    snprintf(names, sizeof names, "%.*s%s", (int)rights->job_bytes, rights->job,
+             rights->job_goes_on ? "*" : "");
+    text_add(out, "\"only\":");
+    text_json(out, names);
+    text_add(out, ",");
+}
+
 struct MHD_Response *jobs_response(const struct admin *admin, bool parts)
 {
     struct job_stream *s = stream_new(admin);
@@ -357,6 +395,8 @@ struct MHD_Response *jobs_response(const struct admin *admin, bool parts)
     s->next = stream_list;
     s->separator = "\n";
     text_add(&s->answer.text, "{");
+    write_address(&s->answer.text, admin->config.workers_address);
+    write_visible_jobs(&s->answer.text, &admin->principal);
     admin_lock(admin);
     elastic_write_tombstones(&s->answer.text, admin->config.core);
     elastic_write_members(&s->answer.text, admin->config.core);

@@ -189,6 +189,8 @@ enum job_metric {
     JOB_OPEN_ROUND_AGE,
     JOB_STALLED,
     JOB_MEMORY,
+    JOB_SILENT_WORKERS,
+    JOB_NON_FINITE,
     JOB_STEP,
     JOB_PLANNED_STEPS,
     JOB_CHECKPOINT_STEP,
@@ -234,6 +236,11 @@ static const struct {
                      "takes and the job is not finished; else 0."},
     [JOB_MEMORY] = {"gradfoldd_job_memory_bytes", "gauge",
                     "Memory that the job has reserved, and that a new job cannot get."},
+    [JOB_SILENT_WORKERS] =
+        {"gradfoldd_job_workers_lost", "gauge",
+         "Workers that have vanished or fallen silent, unless the job is elastic."},
+    [JOB_NON_FINITE] = {"gradfoldd_job_non_finite_total", "counter",
+                        "Losses, metrics and scalars of the job that were NaN or infinite."},
     [JOB_STEP] = {"gradfoldd_job_step", "gauge", "Steps that the elastic job has done."},
     [JOB_PLANNED_STEPS] = {"gradfoldd_job_planned_steps", "gauge",
                            "Steps that the workers of the elastic job plan to do."},
@@ -306,7 +313,8 @@ struct job_figures {
     char name[LIMIT_NAME + 1];
     bool has_value[JOB_LOSS];
     uint64_t values[JOB_LOSS];
-    double loss; /* NAN: the job has none */
+    bool has_loss;
+    double loss;
     uint64_t refused[COUNT(faults)];
     const char *limit; /* NULL: `times` is unknown */
     struct step_times times;
@@ -370,7 +378,7 @@ static void read_elastic_job(const struct elastic_job *elastic, uint64_t now_ms,
     if (elastic->refusal.code != CODE_OK)
         set_figure(figures, JOB_REFUSAL_AGE, age_at(now_ms, elastic->refusal_ms) / 1000);
     read_statistics(elastic, now_ms, figures);
-    figures->loss = elastic_loss(round_newest_closed(part));
+    figures->has_loss = elastic_last_loss(part, &figures->loss);
 }
 
 static void read_figures(const struct core *core, const struct job *job,
@@ -380,16 +388,17 @@ static void read_figures(const struct core *core, const struct job *job,
     const struct round *open = round_open(job_main_part(job));
     const struct activity activity = activity_of(open->part, now_ms, numbers->state_full != 0);
     const bool is_elastic = part_shows_elastic_job(open->part);
-    const bool is_finished =
-        job->elastic != NULL ? elastic_job_is_finished(job->elastic) : job->ended_ms != 0;
-    *figures = (struct job_figures){.loss = NAN};
+    *figures = (struct job_figures){0};
     memcpy(figures->name, job->name, sizeof job->name);
-    if (!is_elastic)
+    if (!is_elastic) {
         set_figure(figures, JOB_WORKERS, open->part->rules.world_size);
+        set_figure(figures, JOB_SILENT_WORKERS, lost_workers(open->part, now_ms, false));
+    }
+    set_figure(figures, JOB_NON_FINITE, job->notes.non_finite.count);
     set_figure(figures, JOB_OPEN_ROUND, open->number);
     set_figure(figures, JOB_FINAL_WORKERS, is_elastic ? 0 : open->n_final);
     set_figure(figures, JOB_OPEN_ROUND_AGE,
-               is_finished ? 0 : age_at(now_ms, open->opened_ms) / 1000);
+               activity.is_finished ? 0 : age_at(now_ms, open->opened_ms) / 1000);
     set_figure(figures, JOB_STALLED, activity.silent_ms / 1000);
     set_figure(figures, JOB_MEMORY, core_memory_held(core, job));
     if (job->elastic != NULL)
@@ -447,8 +456,10 @@ static void write_job_samples(struct text *out, enum job_metric metric,
             }
         }
     } else if (metric == JOB_LOSS) {
-        if (isfinite(job->loss))
+        if (job->has_loss && isfinite(job->loss))
             text_format(out, "%s{job=\"%s\"} %.9g\n", name, job->name, job->loss);
+        else if (job->has_loss)
+            text_format(out, "%s{job=\"%s\"} NaN\n", name, job->name);
     } else if (job->has_value[metric]) {
         text_format(out, "%s{job=\"%s\"} %" PRIu64 "\n", name, job->name, job->values[metric]);
     }

@@ -70,10 +70,33 @@ static enum MHD_Result send_text(const struct http_request *r, unsigned status, 
     return send_response(r, status, type, response);
 }
 
+/* "": the request has no such header. */
+static const char *header_of(const struct http_request *r, const char *name)
+{
+    const char *value = MHD_lookup_connection_value(r->connection, MHD_HEADER_KIND, name);
+    return value == NULL ? "" : value;
+}
+
+/* The advice for a missing token is meant for programs. */
+static enum MHD_Result send_error_to_browser(const struct http_request *r, unsigned status,
+                                             const char *message)
+{
+    struct text text = {0};
+    if (status == MHD_HTTP_UPGRADE_REQUIRED)
+        text_add(&text, "Use https:// in the address.\n\n");
+    else if (strstr(message, "GRADFOLD_TOKEN") == NULL)
+        text_format(&text, "gradfoldd refuses the request: %.470s\n\n", message);
+    if (status == MHD_HTTP_UNAUTHORIZED || status == MHD_HTTP_UPGRADE_REQUIRED)
+        text_add(&text, TOKEN_FOR_BROWSER);
+    return send_text(r, status, TYPE_TEXT, &text);
+}
+
 static enum MHD_Result send_http_error(const struct http_request *r, unsigned status,
                                        const char *message)
 {
     struct text text = {0};
+    if (dashboard_is_navigation(r->connection))
+        return send_error_to_browser(r, status, message);
     text_format(&text, "{\"error\":{\"status\":%u,\"message\":", status);
     text_json(&text, message);
     if (r->local->is_stranger && r->admin->config.local.unix_path != NULL)
@@ -90,13 +113,6 @@ static enum MHD_Result send_word(const struct http_request *r, unsigned status, 
 }
 
 /* -- Who asks -- */
-
-/* "": the request has no such header. */
-static const char *header_of(const struct http_request *r, const char *name)
-{
-    const char *value = MHD_lookup_connection_value(r->connection, MHD_HEADER_KIND, name);
-    return value == NULL ? "" : value;
-}
 
 static enum code admit_token(const struct http_request *r, struct error *error)
 {
@@ -202,6 +218,7 @@ static enum MHD_Result get_jobs(const struct http_request *r)
 static bool decode_name(const char *from, char name[static LIMIT_NAME + 1], const char **page)
 {
     char coded[3 * LIMIT_NAME + 1];
+    from += from[0] == '~'; /* for the jobs "." and "..", which clients remove from paths */
     const size_t n = strcspn(from, "/");
     *page = from + n;
     if (n >= sizeof coded)
@@ -309,6 +326,8 @@ enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connec
                               const struct http_peer *peer, const char *method, const char *url)
 {
     const enum entrance entrance = peer->entrance;
+    const bool has_key = url != NULL;
+    url = has_key ? url : "";
     const struct route *route = find_route(url);
     const char *name = route != NULL ? url + strlen(route->path) : "";
     const struct http_request r = {admin, connection, entrance, &peer->local, url, name};
@@ -320,9 +339,11 @@ enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connec
                                "this server has no tokens, so its port for workers answers HTTP "
                                "only on 127.0.0.1. Ask on the server's machine, or use the address "
                                "of gradfoldd --admin");
-    if (url[0] == '\0')
+    if (!has_key)
         return send_http_error(&r, MHD_HTTP_NOT_FOUND,
                                "use the whole address, with its key: http://HOST:PORT/KEY/");
+    if (url[0] == '\0' && entrance == ENTRANCE_EXTRA_ADDRESS && admin->config.key != NULL)
+        return send_response(&r, MHD_HTTP_FOUND, TYPE_TEXT, dashboard_redirect(admin->config.key));
     if (route == NULL)
         return send_http_error(&r, MHD_HTTP_NOT_FOUND,
                                "no such page; the pages are /, /healthz, /readyz, /metrics, "

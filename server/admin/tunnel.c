@@ -39,8 +39,8 @@ enum {
 static const char plain_answer[] = "HTTP/1.1 426 Upgrade Required\r\n"
                                    "Connection: close\r\n"
                                    "Content-Type: text/plain\r\n\r\n"
-                                   "Use https: " TOKEN_IS_MISSING "\n"
-                                   "For a browser, run 'gradfoldctl dashboard' with that token, or "
+                                   "Use https, and a token.\n" TOKEN_FOR_BROWSER
+                                   "Without https, run 'gradfoldctl dashboard' with that token, or "
                                    "start the server with GRADFOLDD_ADMIN_KEY.\n";
 
 /* Bytes on their way in one direction. */

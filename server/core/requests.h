@@ -331,6 +331,9 @@ struct claim_offer {
     const uint64_t *phase_us; /* STEP_PHASES times, or NULL */
     uint64_t program_us;
     uint64_t adding_us;
+    const struct scalar *metrics;
+    size_t n_metrics;
+    uint64_t metrics_step;
     uint32_t local_steps;
     struct state_report state;
     uint64_t lineage;
@@ -383,6 +386,7 @@ struct health_check {
     const char *coordinator; /* may be NULL */
     char *const *exclusions;
     size_t n_exclusions;
+    const char *non_finite; /* may be NULL */
     bool has_workers;
     const struct job_member *member; /* NULL: the sender announces none */
     bool is_own_server;

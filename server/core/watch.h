@@ -29,6 +29,36 @@ struct pusher {
     uint32_t worker;
     char host[LIMIT_HOST + 1]; /* name of the worker's host; "": its client has not told it */
     uint64_t heard_ms;         /* when the worker offered its last push */
+    uint64_t gap_ms;           /* the longest of the recent times between its offers */
+};
+
+enum {
+    RECENT_ROUNDS = 9
+};
+
+/* The times of the last rounds that this server has seen, in rings. */
+struct recent_rounds {
+    uint64_t n;
+    uint64_t whole_ms[RECENT_ROUNDS];    /* from the opening to the sums */
+    uint64_t exchange_ms[RECENT_ROUNDS]; /* from the first offer to the sums */
+};
+
+#define NO_WORKER UINT32_MAX
+
+/* What monitoring keeps of a job. Nothing in the core depends on it. */
+struct job_notes {
+    /* The losses and other scalars that were NaN or infinite, and the last of them. */
+    struct non_finite_numbers {
+        uint64_t count, at_ms, round;
+        uint32_t worker; /* NO_WORKER: it is the mean of a step */
+        char name[LIMIT_SCALAR_NAME + 1];
+    } non_finite;
+
+    /* The server's notes: see admin/history.h. */
+    uint64_t created;            /* tells the job from earlier ones with its name; 0: unknown */
+    uint64_t finished_before_ms; /* for how long the job had been finished when it was restored */
+    bool has_loss;
+    double loss; /* of the last step of an elastic job */
 };
 
 /* A number that a worker attached to a push, such as its loss. */
@@ -39,9 +69,11 @@ struct kept_scalar {
 
 /* What a round remembers of the first TRACED_WORKERS workers that pushed. */
 struct traces {
-    uint64_t pushed_ms; /* when the worker's last push was added */
-    bool has_offers;    /* a push was offered, so `skips_norms` is decided */
-    bool skips_norms;   /* the round has followed too soon on the last one with norms */
+    uint64_t pushed_ms;  /* when the worker's last push was added */
+    uint64_t offered_ms; /* when the first push was offered */
+    bool has_non_finite; /* a scalar is NaN or infinite */
+    bool has_offers;     /* a push was offered, so `skips_norms` is decided */
+    bool skips_norms;    /* the round has followed too soon on the last one with norms */
     uint32_t n_workers;
     struct worker_trace {
         uint32_t worker;

@@ -191,6 +191,15 @@ static void decode_partial_sum(const Gradfold__V1__PartialSum *from, struct push
                                        .keeps_mean = from->keeps_mean};
 }
 
+static const struct scalar *decode_scalars(struct arena *arena, Gradfold__V1__Scalar *const *from,
+                                           size_t n)
+{
+    struct scalar *scalars = arena_alloc(arena, n * sizeof *scalars);
+    for (size_t i = 0; scalars && i < n; i++)
+        scalars[i] = (struct scalar){.name = text_or_empty(from[i]->name), .value = from[i]->value};
+    return scalars;
+}
+
 static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *message,
                              uint64_t body_bytes, const struct buffers *buffers, struct decoded *to,
                              struct error *error)
@@ -203,12 +212,9 @@ static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *m
                                : decode_contributions(arena, from, buffers, &tensors, error);
     if (code != CODE_OK)
         return code;
-    struct scalar *scalars = arena_alloc(arena, from->n_scalars * sizeof *scalars);
+    const struct scalar *scalars = decode_scalars(arena, from->scalars, from->n_scalars);
     if (!scalars)
         return refuse_header_size(error);
-    for (size_t i = 0; i < from->n_scalars; i++)
-        scalars[i] = (struct scalar){.name = text_or_empty(from->scalars[i]->name),
-                                     .value = from->scalars[i]->value};
     to->push = (struct push_offer){
         .job = text_or_empty(from->job),
         .part = text_or_empty(from->part),
@@ -328,7 +334,8 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
 {
     struct assignment *assignments = arena_alloc(arena, from->n_assignments * sizeof *assignments);
     struct server_path *paths = arena_alloc(arena, from->n_paths * sizeof *paths);
-    if (!assignments || !paths)
+    const struct scalar *metrics = decode_scalars(arena, from->metrics, from->n_metrics);
+    if (!assignments || !paths || !metrics)
         return refuse_header_size(error);
     for (size_t i = 0; i < from->n_paths; i++)
         paths[i] = decode_path(from->paths[i]);
@@ -359,6 +366,9 @@ static enum code decode_claim(struct arena *arena, const Gradfold__V1__Claim *fr
         .phase_us = from->n_phase_us == STEP_PHASES ? from->phase_us : NULL,
         .program_us = from->program_us,
         .adding_us = from->adding_us,
+        .metrics = metrics,
+        .n_metrics = from->n_metrics,
+        .metrics_step = from->metrics_step,
         .local_steps = from->local_steps,
         .state = {from->has_state_hash, from->state_hash, from->non_finite},
         .lineage = from->lineage,
@@ -459,6 +469,7 @@ static enum code decode_health_check(struct arena *arena, const Gradfold__V1__He
         .coordinator = from->coordinator,
         .exclusions = from->exclusions,
         .n_exclusions = from->n_exclusions,
+        .non_finite = from->non_finite,
         .is_coordinator = from->is_coordinator,
         .has_workers = from->has_workers,
     };

@@ -69,7 +69,7 @@ static void scene_begin(struct scene *s)
     int fds[2];
     must(uv_loop_init(&s->loop) == 0);
     must(rig_init(&s->rig, &config));
-    must((s->history = history_new()) != NULL);
+    must((s->history = history_new(s->rig.core)) != NULL);
     make_jobs(&s->rig);
     history_add_event(s->history, job_main_part(core_next_job(s->rig.core, NULL)), "fuzz", "\"");
     must(uv_mutex_init(&s->mutex) == 0);

@@ -1,18 +1,21 @@
 #include "core/elastic/statistics.h"
 
 #include <inttypes.h>
+#include <math.h>
 #include <stdio.h>
 #include <string.h>
 
 #include "base/utf8.h"
 #include "core/elastic/presence.h"
 #include "core/rounds/memory.h"
+#include "core/rounds/traces.h"
 
 enum {
     /* The moving average of a worker's times covers at least so many steps and so much time. */
     AVERAGED_STEPS = 16,
     AVERAGED_S = 30,
-    REPORT_VALID_MS_MIN = 5000
+    REPORT_VALID_MS_MIN = 5000,
+    RETURN_MS = 30000
 };
 
 static void add_event(struct elastic_statistics *statistics, const char *kind, const char *line,
@@ -50,12 +53,43 @@ static void average_if_known(double *average_s, uint64_t us, uint64_t steps)
     *average_s += (reported_seconds(us) - *average_s) / weight;
 }
 
+/* The workers then return, and report that they have missed the server. The restart is the only
+ * event. */
+static bool has_just_restarted(const struct elastic_job *elastic, uint64_t now_ms)
+{
+    return elastic->part->restored && now_ms < elastic->part->created_ms + RETURN_MS;
+}
+
+static void note_metrics(struct elastic_job *elastic, const struct claim_offer *claim,
+                         uint64_t now_ms)
+{
+    struct elastic_statistics *statistics = &elastic->statistics;
+    statistics->metrics_step = claim->metrics_step;
+    statistics->n_metrics = 0;
+    for (size_t i = 0; i < claim->n_metrics && statistics->n_metrics < METRICS_KEPT; i++) {
+        if (!scalar_name_is_valid(claim->metrics[i].name))
+            continue;
+        struct kept_scalar *kept = &statistics->metrics[statistics->n_metrics++];
+        kept->value = claim->metrics[i].value;
+        snprintf(kept->name, sizeof kept->name, "%s", claim->metrics[i].name);
+        if (isfinite(kept->value))
+            continue;
+        struct non_finite_numbers last = {
+            .at_ms = now_ms, .round = claim->metrics_step, .worker = NO_WORKER};
+        memcpy(last.name, kept->name, sizeof last.name);
+        traces_note_non_finite(elastic->part->job, &last);
+    }
+}
+
 void statistics_note_claim(struct worker *worker, const struct claim_offer *claim, uint64_t now_ms)
 {
     struct step_times *times = &worker->times;
+    if (claim->n_metrics > 0)
+        note_metrics(worker->elastic, claim, now_ms);
     if (worker->number == 0 && worker_has_position(worker)) {
         worker->number = ++worker->elastic->statistics.joined_workers;
-        note_worker_event(worker, "worker joined", now_ms);
+        if (!has_just_restarted(worker->elastic, now_ms))
+            note_worker_event(worker, "worker joined", now_ms);
     }
     if (claim->phase_us == NULL)
         return;
@@ -92,11 +126,20 @@ void statistics_note_departure(struct worker *worker, bool is_lost, uint64_t now
     note_worker_event(worker, is_lost ? "worker lost" : "worker left", now_ms);
 }
 
+void statistics_note_non_finite(struct elastic_job *elastic, const char *message, uint64_t now_ms)
+{
+    error_set(&elastic->refusal, CODE_NON_FINITE, "%s", message);
+    utf8_clean(elastic->refusal.message);
+    elastic->refusal_ms = now_ms;
+    elastic->part->job->refused[CODE_NON_FINITE]++;
+}
+
 /* Workers can disagree about a server. The first one that reports an exclusion is shown, until it
  * withdraws that report or is gone. */
-void statistics_note_servers(struct elastic_statistics *statistics, const struct event *event,
+void statistics_note_servers(struct elastic_job *elastic, const struct event *event,
                              uint64_t now_ms)
 {
+    struct elastic_statistics *statistics = &elastic->statistics;
     const struct health_check *check = event->health_check;
     const uint64_t end_ms = now_ms + most(check->presence_ms, REPORT_VALID_MS_MIN);
     if (check->coordinator == NULL)
@@ -109,7 +152,8 @@ void statistics_note_servers(struct elastic_statistics *statistics, const struct
     char lines[sizeof statistics->exclusions] = "";
     for (size_t i = 0, n = 0; i < check->n_exclusions && n + 1 < sizeof lines; i++) {
         snprintf(lines + n, sizeof lines - n, "%s\n", check->exclusions[i]);
-        if (strstr(statistics->exclusions, lines + n) == NULL)
+        if (strstr(statistics->exclusions, lines + n) == NULL &&
+            !has_just_restarted(elastic, now_ms))
             add_event(statistics, "server excluded", lines + n, now_ms);
         n = strlen(lines);
     }

@@ -5,7 +5,8 @@
 #include "core/core.h"
 
 enum {
-    RECENT_EVENTS = 32
+    RECENT_EVENTS = 32,
+    METRICS_KEPT = 16
 };
 
 struct elastic_event {
@@ -21,6 +22,10 @@ struct elastic_statistics {
     uint64_t step, assigned; /* `assigned` micro-batches were given out for `step` */
     uint64_t reassigned;     /* micro-batches given out beyond those that their steps have */
 
+    struct kept_scalar metrics[METRICS_KEPT]; /* the last that a worker has reported */
+    uint32_t n_metrics;
+    uint64_t metrics_step;
+
     /* From health checks. Each text is valid until its end_ms. */
     char coordinator[128];
     uint64_t coordinator_end_ms;
@@ -35,5 +40,8 @@ void statistics_note_assignment(const struct worker *worker, uint32_t microbatch
 /* is_lost: the connection has closed without notice. */
 void statistics_note_departure(struct worker *worker, bool is_lost, uint64_t now_ms);
 
-void statistics_note_servers(struct elastic_statistics *statistics, const struct event *event,
+/* A worker has refused its own push, with this message. */
+void statistics_note_non_finite(struct elastic_job *elastic, const char *message, uint64_t now_ms);
+
+void statistics_note_servers(struct elastic_job *elastic, const struct event *event,
                              uint64_t now_ms);

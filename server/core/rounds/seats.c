@@ -26,7 +26,7 @@ static void seat_attach(struct seat *seat, struct peer *peer)
 {
     seat_detach(seat);
     seat->peer = peer;
-    seat->has_pulled = false;
+    seat->has_pulled = seat->has_left = false;
     seat->part->n_repeated += seat->n_repeated;
     list_append(peer->seats.next, &seat->link);
 }
@@ -210,6 +210,7 @@ void seats_note_goodbye(struct peer *peer)
         struct seat *seat = seat_in(link);
         seat->part->n_done += seat->has_pulled && !seat->is_done;
         seat->is_done |= seat->has_pulled;
+        seat->has_left = true;
         seat_forget_repeats(seat);
         seat_detach(seat);
     }

@@ -30,6 +30,7 @@ struct seat {
     bool has_pulled;     /* since its last push */
     bool is_done;        /* a client has pulled, and has then said goodbye */
     bool is_absent;
+    bool has_left;     /* for monitoring: the client has said goodbye */
     bool is_repeating; /* the client has offered a push of round 0 after the run */
     bool differs;      /* and that push was not the one of the run */
 };

@@ -2,10 +2,13 @@
  * core depends on it. */
 #include "core/rounds/traces.h"
 
+#include <math.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/utf8.h"
+#include "core/rounds/memory.h"
 #include "core/rounds/part.h"
 #include "core/state.h"
 
@@ -69,9 +72,12 @@ static void add_scalar(struct worker_trace *trace, const struct kept_scalar *sca
     trace->n_scalars += i == trace->n_scalars;
 }
 
-static bool is_printable(const char *name, size_t n)
+bool scalar_name_is_valid(const char *name)
 {
     char clean[LIMIT_SCALAR_NAME + 1];
+    const size_t n = strlen(name);
+    if (n == 0 || n > LIMIT_SCALAR_NAME)
+        return false;
     memcpy(clean, name, n + 1);
     utf8_clean(clean);
     return strcmp(clean, name) == 0;
@@ -84,9 +90,7 @@ enum code scalars_check(const struct push_offer *offer, struct error *error)
                          "a push can have at most %d scalars, not %zu", LIMIT_SCALARS,
                          offer->n_scalars);
     for (size_t i = 0; i < offer->n_scalars; i++) {
-        const char *name = offer->scalars[i].name;
-        size_t n = strlen(name);
-        if (n == 0 || n > LIMIT_SCALAR_NAME || !is_printable(name, n))
+        if (!scalar_name_is_valid(offer->scalars[i].name))
             return error_set(error, CODE_INVALID_ARGUMENT,
                              "the name of a scalar is a text of 1 to %d bytes in UTF-8, without "
                              "control characters",
@@ -117,6 +121,7 @@ static void decide_on_norms(struct traces *traces, struct part *part, uint64_t n
     if (traces->has_offers)
         return;
     traces->has_offers = true;
+    traces->offered_ms = now_ms;
     traces->skips_norms = now_ms < part->next_norms_ms;
     if (!traces->skips_norms)
         part->next_norms_ms = now_ms + NORMS_MS;
@@ -131,14 +136,50 @@ void traces_heard(struct part *part, const struct peer *peer, uint32_t worker, u
             i++;
     if (i == part_traced_workers(part))
         return;
-    part->n_pushers += i == part->n_pushers;
+    if (i == part->n_pushers)
+        part->pushers[part->n_pushers++].heard_ms = part->created_ms;
+    /* The gap fades with time and not with offers, because a step may have many pushes. */
+    const uint64_t gap_ms = left_of(now_ms, part->pushers[i].heard_ms);
+    part->pushers[i].gap_ms = most(gap_ms, left_of(part->pushers[i].gap_ms, 4 * gap_ms));
     part->pushers[i].worker = worker;
     part->pushers[i].heard_ms = now_ms;
     memcpy(part->pushers[i].host, peer->host, sizeof peer->host);
 }
 
-void traces_push(struct traces *traces, struct push *push, uint64_t now_ms)
+void traces_note_non_finite(struct job *job, const struct non_finite_numbers *last)
 {
+    const uint64_t count = job->notes.non_finite.count;
+    job->notes.non_finite = *last;
+    job->notes.non_finite.count = count + 1;
+}
+
+void traces_note_number(const struct round *round, const char *name, double value, uint32_t worker,
+                        uint64_t now_ms)
+{
+    if (isfinite(value))
+        return;
+    struct non_finite_numbers last = {.at_ms = now_ms, .round = round->number, .worker = worker};
+    snprintf(last.name, sizeof last.name, "%s", name);
+    traces_note_non_finite(round->part->job, &last);
+    round->traces->has_non_finite = true;
+}
+
+void traces_close(const struct round *round)
+{
+    struct recent_rounds *recent = &round->part->recent;
+    if (!round->traces->has_offers) /* it was restored */
+        return;
+    const uint64_t i = recent->n++ % RECENT_ROUNDS;
+    recent->whole_ms[i] = left_of(round->closed_ms, round->opened_ms);
+    recent->exchange_ms[i] = left_of(round->closed_ms, round->traces->offered_ms);
+}
+
+void traces_push(const struct round *round, struct push *push, uint64_t now_ms)
+{
+    struct traces *traces = round->traces;
+    for (uint32_t i = 0; i < push->n_scalars; i++)
+        traces_note_number(round, push->scalars[i].name, push->scalars[i].value, push->worker,
+                           now_ms);
     push->place = traces_place(traces, push->part, push->worker);
     traces->pushed_ms = now_ms;
     if (push->place < TRACED_WORKERS) {

@@ -17,11 +17,20 @@ uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t w
 void traces_heard(struct part *part, const struct peer *peer, uint32_t worker, uint64_t now_ms);
 
 /* The push is added to its round. Takes its scalars, unless there is no memory for them. */
-void traces_push(struct traces *traces, struct push *push, uint64_t now_ms);
+void traces_push(const struct round *round, struct push *push, uint64_t now_ms);
+
+/* The round has its sums: updates part.recent. */
+void traces_close(const struct round *round);
+
+/* Updates job.notes if a number that was reported for the round is NaN or infinite. */
+void traces_note_number(const struct round *round, const char *name, double value, uint32_t worker,
+                        uint64_t now_ms);
+void traces_note_non_finite(struct job *job, const struct non_finite_numbers *last);
 
 /* The worker has repeated a push, which counts only once. */
 void traces_repeat(const struct part *part, uint32_t worker);
 
+bool scalar_name_is_valid(const char *name);
 MUST_USE enum code scalars_check(const struct push_offer *offer, struct error *error);
 
 /* Copies the scalars of an offer, after scalars_check(). Returns false without memory. */

@@ -51,7 +51,7 @@ class ElasticStatus(Case):
 
         text = self.until_status(r"step 8 of 1,000 +3\.5 +0 +2 .* running\n")
         self.assertIn("step 8 lacks 2 of 4 micro-batches: 2-3\n", text)
-        self.assertRegex(text, r" 250 ms  computing micro-batch 2 +alpha:1\n")
+        self.assertRegex(text, r" 250 ms  computing micro-batch 2 +alpha:1, 6250 times slower\n")
         self.assertRegex(text, r" 40 us  sending +beta:2\n")
         self.assertIn("checkpoint folder has step 6, and is 2 h", text)
         self.assertNotIn("MISSING WORKERS", text)

@@ -64,6 +64,13 @@ class Browser:
             getattr(webdriver.Keys, key.upper())
         ).perform()
 
+    def type(self, text):
+        webdriver.ActionChains(self.driver).send_keys(text).perform()
+
+    def hover(self, selector):
+        element = self.driver.find_element("css selector", selector)
+        webdriver.ActionChains(self.driver).move_to_element(element).perform()
+
     def log(self, kind):
         """Returns the new entries of a log: "browser" is the console, "performance" the network."""
         return self.driver.get_log(kind)

@@ -204,8 +204,8 @@ class Dashboard(unittest.TestCase):
             const labels = document.querySelectorAll(".chart:first-child .dygraph-axis-label-x");
             return [...labels].map((label) => label.innerText).filter(Boolean)"""
         self.assertEqual(self.browser.run(labels)[:3], ["0", "1", "2"])
-        resumed = [{"round": step, "loss": loss} for loss, step in enumerate((0, 1, 2, 3, 1, 2))]
-        rows = self.browser.run("return lossRows(arguments[0])", resumed)
+        resumed = [[step, loss] for loss, step in enumerate((0, 1, 2, 3, 1, 2))]
+        rows = self.browser.run("return stepRows(arguments[0])", resumed)
         self.assertEqual(rows, [[0, 0], [1, 4], [2, 5]])
         self.leave()
 
@@ -271,7 +271,7 @@ class Dashboard(unittest.TestCase):
         self.assertNotIn("missing", self.browser.text("tbody tr:nth-child(1)"))
         self.training[3] = self.workers.start(self.address, "digits", 3)
         self.until_text("running", ".state")
-        self.until_text("workers missing: 3", ".events")
+        self.until_text("workers missing: worker 3", ".events")
         self.until_text("s for worker 3", ".events")
 
     def test_rounds_in_a_new_part_are_an_interruption(self):
@@ -423,8 +423,9 @@ class Dashboard(unittest.TestCase):
     def test_keyboard_reaches_everything(self):
         self.open(text="digits")
         links = self.browser.run("return [...document.links].map((link) => link.innerText)")
+        links.insert(1, "")  # the filter
         self.assertEqual(
-            [self.focused().split()[0] for _ in links], [link.split()[0] for link in links]
+            [self.focused().split()[:1] for _ in links], [link.split()[:1] for link in links]
         )
         self.open(text="digits")
         while not self.focused().startswith("digits"):

@@ -43,7 +43,7 @@ static int set_up_world(void **state)
     snprintf(w->folder, sizeof w->folder, "/tmp/history.XXXXXX");
     assert_non_null(mkdtemp(w->folder));
     snprintf(w->file, sizeof w->file, "%s/history", w->folder);
-    w->history = history_new();
+    w->history = history_new(w->rig.core);
     *state = w;
     return 0;
 }
@@ -94,8 +94,8 @@ static const char *details(struct world *w, const char *job)
 static void reopen(struct world *w)
 {
     history_free(w->history);
-    w->history = history_new();
-    history_open(w->history, w->folder, w->rig.core, &w->mutex);
+    w->history = history_new(w->rig.core);
+    history_open(w->history, w->folder, &w->mutex);
 }
 
 static void no_training_pushes_out_the_others(void **state)
@@ -153,9 +153,69 @@ static void an_event_of_the_far_future_is_left_out(void **state)
     assert_string_equal(details(w, "small"), "a b ");
 }
 
+enum {
+    LONG_ROUNDS = 200000 /* far more than fit */
+};
+
+/* The files of an earlier server are the fastest way to a long history. */
+static void write_long_history(const struct world *w)
+{
+    FILE *file = fopen(w->file, "w");
+    assert_non_null(file);
+    for (int round = 0; round < LONG_ROUNDS; round++) {
+        char object[256];
+        const int n = snprintf(object, sizeof object, "{\"round\":%d,\"x\":\"%200s\"}", round, "");
+        fprintf(file, "R %d large %d %s\n", round + 1, n, object);
+    }
+    fclose(file);
+}
+
+static void expect_whole_curve(struct world *w)
+{
+    json_int_t last = -1, after = 0, n = 0;
+    for (bool more = true; more;) {
+        struct text text = {0};
+        size_t i;
+        json_t *entry;
+        uv_mutex_lock(&w->mutex);
+        history_write(w->history, "large", (uint64_t)after, &text);
+        uv_mutex_unlock(&w->mutex);
+        json_auto_t *answer = json_loadb(text.bytes, text.length, 0, NULL);
+        text_free(&text);
+        json_array_foreach(json_object_get(answer, "rounds"), i, entry)
+        {
+            const json_int_t round = json_integer_value(json_object_get(entry, "round"));
+            assert_in_range(round - last, 1, n++ == 0 ? 1 : 16);
+            last = round;
+        }
+        after = json_integer_value(json_object_get(answer, "last"));
+        more = json_is_true(json_object_get(answer, "more"));
+    }
+    assert_int_equal(last, LONG_ROUNDS - 1);
+    assert_in_range(n, LONG_ROUNDS / 16, LONG_ROUNDS / 3);
+}
+
+static void a_long_curve_is_thinned_and_survives_a_full_file(void **state)
+{
+    struct world *w = *state;
+    char old[sizeof w->file + 4];
+    write_long_history(w);
+    reopen(w);
+    expect_whole_curve(w);
+    add_event(w, "small", "a");
+    reopen(w);
+    assert_int_not_equal(access(w->file, F_OK), 0);
+    expect_whole_curve(w);
+    assert_string_equal(details(w, "small"), "a ");
+    snprintf(old, sizeof old, "%s.old", w->file);
+    assert_int_equal(unlink(old), 0);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test_setup_teardown(a_long_curve_is_thinned_and_survives_a_full_file,
+                                        set_up_world, tear_down_world),
         cmocka_unit_test_setup_teardown(no_training_pushes_out_the_others, set_up_world,
                                         tear_down_world),
         cmocka_unit_test_setup_teardown(damaged_lines_are_left_out, set_up_world, tear_down_world),

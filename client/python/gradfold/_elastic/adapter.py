@@ -73,11 +73,13 @@ class Adapter:
         variation: Lets the loop measure the rounding of a micro-batch. None: it cannot.
         kernel_options: The program's choices that change its rounding, and may differ by worker.
         exits_after_leave: The program raises SystemExit when its worker has left.
+        hides_metrics: The metrics are the program's bookkeeping, and not for the dashboard.
     """
 
     variation: Variation | None = None
     kernel_options: object = None
     exits_after_leave = False
+    hides_metrics = False
 
     def __init__(self, job: str | None, state: dict[Any, Tree], uncompared: Sequence[str]) -> None:
         self.job, self.state, self.uncompared = job, state, uncompared

@@ -13,6 +13,8 @@ from gradfold._training.upgrade import Difference, JobAdapter
 class TrainerAdapter(JobAdapter):
     """Accepts the options that an upgrade of a library has added or removed."""
 
+    hides_metrics = True
+
     def __init__(
         self,
         job: str,
