@@ -64,14 +64,14 @@ class Row:
     reduction: str = _choice("sum", "mean")
 
     @classmethod
-    def parse(cls, text: str) -> "Row":
+    def parse(cls, text: str) -> Row:
         try:
             return cls._parse(text)
         except ValueError as error:
             raise argparse.ArgumentTypeError(f"cannot read the row '{text}': {error}") from None
 
     @classmethod
-    def _parse(cls, text: str) -> "Row":
+    def _parse(cls, text: str) -> Row:
         model, *words = text.split(",")
         fields = {field.name: field for field in dataclasses.fields(cls)[1:]}
         settings: dict[str, Any] = {}

@@ -1,4 +1,4 @@
-#!/usr/bin/python3
+#!/usr/bin/env python3
 """Measures a step of a transformer with AdamW, with one process for each worker.
 
 usage: training_step.py exchange=none|ddp|ddp16|gradfold parameters=small|medium|large|real

@@ -86,7 +86,7 @@ class Prometheus:
                 raise AssertionError(f"prometheus ended:\n{log.read()[-2000:]}")
         try:
             return self.ask("gradfoldd_rounds_closed_total")
-        except (urllib.error.URLError, ConnectionError):
+        except urllib.error.URLError, ConnectionError:
             return False
 
     def stop(self):

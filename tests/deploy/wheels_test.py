@@ -1,4 +1,4 @@
-#!/usr/bin/python3
+#!/usr/bin/env python3
 """Tries the wheels that deploy/packaging/wheels has built, `pip install .`, and the workflow.
 
 usage: tests/deploy/wheels_test.py [Files] [Machines] [Conda] [Clone]
@@ -15,10 +15,9 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import tomllib
 import unittest
 import zipfile
-
-import tomllib
 
 TOP = pathlib.Path(__file__).resolve().parents[2]
 WORK = TOP / "build/manylinux"

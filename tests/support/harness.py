@@ -55,7 +55,7 @@ def has_ended(pid):
     """True also for an orphan whose exit status nobody collects, as in a container."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("Z")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
 
 

@@ -45,7 +45,7 @@ class _UndoHook(dict[str, Callable[[], None]]):
 
 
 @pytest.fixture
-def gradfold_server(monkeypatch: pytest.MonkeyPatch) -> "Iterator[Server]":
+def gradfold_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     """A new gradfoldd for this test, with its address in GRADFOLD_SERVER.
 
     The user's token, secret and checkpoint folder are hidden during the test.

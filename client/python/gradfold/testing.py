@@ -189,7 +189,7 @@ class Server:
                 holder.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, True)
             holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, True)
             holder.bind((host, port))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return address
         return addresses.joined(host, holder.getsockname()[1])
 

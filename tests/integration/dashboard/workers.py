@@ -37,7 +37,7 @@ class Workers:
     def __init__(self) -> None:
         self._processes: list[multiprocessing.Process] = []
 
-    def __enter__(self) -> "Workers":
+    def __enter__(self) -> Workers:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -60,7 +60,7 @@ class BadInput(ServerCase):
         try:
             for _ in range(64):
                 conn.send_raw(b"z" * 4096)
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             pass
         reply = conn.receive()
         self.assertEqual((reply.id, reply.code), (0, MALFORMED))
@@ -198,7 +198,7 @@ class BadInput(ServerCase):
         conn = self.raw(b"")
         try:
             conn.send_raw(data)
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             pass
         conn.close()
 

@@ -165,7 +165,7 @@ class Pipelining(ServerCase):
         try:
             while True:
                 got.append(conn.receive().id)
-        except (EOFError, ConnectionResetError):
+        except EOFError, ConnectionResetError:
             pass
         self.assertEqual(got, ids[: len(got)])
         self.expect_alive()

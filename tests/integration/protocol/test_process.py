@@ -188,7 +188,7 @@ class Stop(unittest.TestCase):
                     for i in range(1_000_000):
                         if own.call("push", message.copy(sequence=i), body).code != OK:
                             break
-                except (OSError, EOFError):
+                except OSError, EOFError:
                     pass
                 own.close()
 
@@ -215,7 +215,7 @@ class Stop(unittest.TestCase):
             try:
                 for id in ids[1:]:
                     codes.append(conn.wait(id).code)
-            except (EOFError, ConnectionResetError):
+            except EOFError, ConnectionResetError:
                 pass
             self.assertEqual(codes, sorted(codes, key=lambda code: code == UNAVAILABLE))
             self.assertLessEqual(set(codes), {OK, UNAVAILABLE})
@@ -480,7 +480,7 @@ class Limits(unittest.TestCase):
                     return conn.call("list_jobs").code == OK
                 finally:
                     conn.close()
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 return False
 
         wait_until(served, "a new connection is served", seconds=20 * wire.SCALE, pause=0.05)

@@ -81,7 +81,7 @@ def command_for(test):
     )
     if is_for_pytorch or "importorskip" in (TOP / test).read_text("utf-8"):
         return f'build/venv/bin/python -m pytest -m "" {test}'
-    return f'/usr/bin/python3 -m pytest -m "" {test}'
+    return f'build/venv-service/bin/python -m pytest -m "" {test}'
 
 
 def main():

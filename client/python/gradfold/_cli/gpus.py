@@ -38,7 +38,7 @@ def _installed_nvidia_devices() -> list[str]:
         listing = subprocess.run(
             ["nvidia-smi", "-L"], capture_output=True, errors="replace", timeout=_LISTING_SECONDS
         ).stdout
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return []
     uuids = re.findall(r"\(UUID: ((?:GPU|MIG)-[^)]+)\)", listing)
     return [  # the instances of a GPU follow it in the listing

@@ -64,7 +64,7 @@ class Record:
     unknown_of_others: dict[int, dict[str, Any]] = field(default_factory=dict)
 
     @classmethod
-    def load(cls, directory: Path) -> "Record":
+    def load(cls, directory: Path) -> Record:
         """Raises CommandError if the file is damaged, because it may hide a newer state."""
         path = directory / _FILE
         try:
@@ -98,7 +98,7 @@ class Record:
             ) from error
 
     @classmethod
-    def load_all(cls, directories: list[Path], skips_damaged: bool) -> dict[Path, "Record"]:
+    def load_all(cls, directories: list[Path], skips_damaged: bool) -> dict[Path, Record]:
         """Returns the records that have a training, by directory. May raise CommandError."""
         records = {}
         for directory in directories:

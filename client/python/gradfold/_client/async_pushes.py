@@ -43,9 +43,9 @@ class _FailedPush(NamedTuple):
     failure: errors.Error
 
 
-_clients: "weakref.WeakSet[AsyncPushes]" = weakref.WeakSet()
+_clients: weakref.WeakSet[AsyncPushes] = weakref.WeakSet()
 # The collector finalizes a cycle in any order, and would cancel pushes before the client waits.
-_busy_clients: set["AsyncPushes"] = set()
+_busy_clients: set[AsyncPushes] = set()
 # Failed pushes that were only logged, and the exit status that each gives the program
 _unraised: dict[Submission[Any], int] = {}
 

@@ -3,14 +3,12 @@
 import collections
 import itertools
 from collections.abc import Hashable, Iterable, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gradfold._client.ffi import ffi
-
-Key = TypeVar("Key", bound=Hashable)
 
 _BYTES = ffi.typeof("char[]")
 _POINTERS = ffi.typeof("void *[]")
@@ -51,7 +49,7 @@ def addresses_of(arrays: Sequence[Any], are_written: bool = False) -> memoryview
     return memoryview(ffi.buffer(addresses)).cast("P")
 
 
-class Groups(Generic[Key]):
+class Groups[Key: Hashable]:
     """Splits lists into groups, by a key for each place, and joins the groups again.
 
     Attributes:

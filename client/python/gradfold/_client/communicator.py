@@ -228,7 +228,7 @@ class Communicator:
         self._in_flight = collections.deque[Collective]()  # keeps their arrays alive
         self._destroy = weakref.finalize(self, _destroy, slot[0], self._process, self._in_flight)
 
-    def __enter__(self) -> "Communicator":
+    def __enter__(self) -> Communicator:
         return self
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:

@@ -42,7 +42,7 @@ DTYPES = {
 
 QUANTIZED = tuple(name for name, row in DTYPES.items() if row.block)
 # The annotations are strings, because NumPy 1.21 cannot evaluate the subscript of np.dtype.
-NUMPY: dict[str, "np.dtype[Any]"] = {
+NUMPY: dict[str, np.dtype[Any]] = {
     name: np.dtype(row.stored_as) for name, row in DTYPES.items() if row.stored_as
 }
-NAME_OF_NUMPY: dict["np.dtype[Any]", str] = {dtype: name for name, dtype in NUMPY.items()}
+NAME_OF_NUMPY: dict[np.dtype[Any], str] = {dtype: name for name, dtype in NUMPY.items()}

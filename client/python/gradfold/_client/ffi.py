@@ -1,13 +1,13 @@
 """Loads the C library libgradfold, with the cffi bindings that are generated from its headers."""
 
 import os
-from typing import Any, TypeAlias
+from typing import Any
 
 from gradfold._client import _bindings
 from gradfold._util import env
 from gradfold._version import VERSION
 
-CData: TypeAlias = Any  # an object of cffi, whose members exist only at run time
+type CData = Any  # an object of cffi, whose members exist only at run time
 
 SONAME = "libgradfold.so.0"
 
@@ -40,7 +40,7 @@ def _check_compatible(library: CData, path: str) -> None:
     for name in ("gf_version", *dir(library)):
         try:
             getattr(library, name)
-        except (AttributeError, ffi.error):
+        except AttributeError, ffi.error:
             raise ImportError(
                 f"{path} has no function {name}(): the library is older "
                 f"than this package, gradfold {VERSION}"
@@ -80,7 +80,7 @@ class Struct:
         self._keep_alive: object = (keep_alive, fields, values)
 
     @classmethod
-    def around(cls, pointer: CData, keep_alive: object) -> "Struct":
+    def around(cls, pointer: CData, keep_alive: object) -> Struct:
         """Takes a structure that the caller has filled. This is faster than the constructor."""
         struct = cls.__new__(cls)
         struct.pointer, struct._keep_alive = pointer, keep_alive

@@ -93,7 +93,7 @@ class _OfNumpy(_Finder):
             if self._offsets is None or is_written or arrays.are_lent(leaves):
                 return Memory(bulk.addresses_of(leaves, is_written), leaves)
             joined = b"".join(leaves)
-        except (ValueError, TypeError):  # an array is strided or read-only
+        except ValueError, TypeError:  # an array is strided or read-only
             return None if is_written else of_arrays(list(map(np.ascontiguousarray, leaves)))
         return Memory(bulk.packed(self._offsets + bulk.addresses_of([joined])[0]), joined)
 

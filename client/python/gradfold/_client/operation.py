@@ -7,7 +7,7 @@ import operator
 import time
 import warnings
 from collections.abc import Callable, Iterable
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from gradfold import errors
 from gradfold._client.ffi import CData, Struct, ffi, lib
@@ -15,11 +15,10 @@ from gradfold._client.guard import Guard
 
 WAIT_SLICE_MS = 100  # Ctrl-C takes effect between two waits. Requests continue meanwhile.
 
-Result = TypeVar("Result")
 _guard_of = operator.attrgetter("_submission.guard")
 
 
-class Submission(Generic[Result]):
+class Submission[Result]:
     """A gf_op, with the memory that it borrows and with its outcome.
 
     This class is separate from `Operation`, because a push continues after the program drops that.
@@ -116,7 +115,7 @@ class Submission(Generic[Result]):
             )
 
 
-class Operation(Generic[Result]):
+class Operation[Result]:
     """A push, a pull, or both, in progress. `wait()` returns the result.
 
     The operation borrows the arrays of `into`, and pushed arrays of `Client.buffer()`: leave them
@@ -177,7 +176,7 @@ class Operation(Generic[Result]):
             on_dropped(self._submission)
 
 
-def wait_any(
+def wait_any[Result](
     operations: Iterable[Operation[Result]], timeout: float | None = None
 ) -> Operation[Result]:
     """Waits until any of the operations is complete or has failed.

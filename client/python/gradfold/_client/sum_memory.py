@@ -45,7 +45,7 @@ class _Memory(weakref.ref[Any]):
     owner: NDArray[np.uint8]
 
 
-def _new_store() -> "functools.partial[None]":
+def _new_store() -> functools.partial[None]:
     return functools.partial(operator.setitem, {}, _SPARE)
 
 

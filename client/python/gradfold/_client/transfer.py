@@ -253,14 +253,14 @@ class Layout:
     def _title(self, index: int) -> str:
         return f"node {self.nodes[index].name or self.ids[index]!r}"
 
-    def without(self, places: tuple[int, ...]) -> "Layout":
+    def without(self, places: tuple[int, ...]) -> Layout:
         """Returns a flat layout of the leaves that are not at these places."""
         if places not in self._without:
             ids = tuple(_others(self.ids, places))
             self._without[places] = Layout(self._job, Structure(ids, rebuild=_build_pairs))
         return self._without[places]
 
-    def with_tables(self, node_ids: tuple[int, ...]) -> "Layout":
+    def with_tables(self, node_ids: tuple[int, ...]) -> Layout:
         """Returns this layout without the tables that are not among these nodes."""
         if node_ids not in self._with_tables:
             is_kept = (not node.rows or i in node_ids for i, node in zip(self.ids, self.nodes))

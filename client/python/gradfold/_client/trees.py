@@ -143,7 +143,7 @@ class Structure(NamedTuple):
     """
 
     keys: tuple[Any, ...]
-    children: tuple["Structure | None", ...] = ()
+    children: tuple[Structure | None, ...] = ()
     rebuild: Builder = dict
 
 

@@ -106,7 +106,7 @@ def _store(receipts: list[tuple[Receipt, Connect]]) -> None:
                 with _connect(connect, address) as client:
                     part = Part(result.job, name)
                     client.create_job(part, nodes, 1, internal=True, job_id=result.run)
-            except (errors.Unavailable, errors.Unreachable, errors.DeadlineExceeded):
+            except errors.Unavailable, errors.Unreachable, errors.DeadlineExceeded:
                 unreachable.add(address)
             except errors.Error:  # the server has this receipt already, or the job is deleted
                 continue
@@ -173,7 +173,7 @@ def check(result: Result, own: program.Checksums, connect: Connect) -> None:
         checksums = dict(line.rpartition("=")[::2] for line in lines)
         try:
             finished_at = float(checksums.pop(_FINISHED_AT))
-        except (KeyError, ValueError):  # the file is incomplete
+        except KeyError, ValueError:  # the file is incomplete
             continue
         differences = program.differences(own, checksums)
         if not differences:

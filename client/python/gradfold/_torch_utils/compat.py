@@ -151,7 +151,7 @@ def _show_groups_to_compiler(module: Any) -> None:
 def _collective(name: str, options_type: type) -> Callable[..., Any]:
     """Returns a method of ProcessGroup that calls the method of the backend with this name."""
 
-    def method(group: "ProcessGroup", *args: Any, opts: object = None) -> Any:
+    def method(group: ProcessGroup, *args: Any, opts: object = None) -> Any:
         if not (args and isinstance(args[-1], options_type)):
             args = (*args, opts or options_type())
         return getattr(group.backend, name)(*args)
@@ -165,7 +165,7 @@ def _through_base(name: str) -> Callable[..., Any]:
     otherwise be freed while DDP's join() still needs it."""
     state = threading.local()  # .is_callback
 
-    def method(group: "ProcessGroup", *args: Any, **kwargs: Any) -> Any:
+    def method(group: ProcessGroup, *args: Any, **kwargs: Any) -> Any:
         if vars(state).pop("is_callback", False):
             return getattr(group.backend, name)(*args)
         state.is_callback = True

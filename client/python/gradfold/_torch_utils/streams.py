@@ -173,7 +173,7 @@ class Staging:
         self._devices: set[torch.device] = set()  # devices that still use the buffer
         self._arriving: list[tuple[torch.Tensor, torch.Tensor]] = []  # a target, and its values
 
-    def __enter__(self) -> "Staging":
+    def __enter__(self) -> Staging:
         return self
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
@@ -273,7 +273,7 @@ class Download:
         self._spare_buffers = [take_buffer()] if needs_two else []
         self._arriving: tuple[_Batch, QueuedWork] | None = None
 
-    def __enter__(self) -> "Download":
+    def __enter__(self) -> Download:
         return self
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:

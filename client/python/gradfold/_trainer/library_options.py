@@ -86,7 +86,7 @@ class _Options:
         self._owner, self.values = owner, values
         self._defaults, self.filled = _declared_defaults(owner), _filled_names(owner)
 
-    def inner(self, name: str) -> "_Options | None":
+    def inner(self, name: str) -> _Options | None:
         """Returns the options of a nested configuration, or None for any other value."""
         value, child = self.values.get(name), vars(self._owner).get(name)
         is_nested = dataclasses.is_dataclass(child) and isinstance(value, dict)

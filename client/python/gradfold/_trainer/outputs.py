@@ -59,7 +59,7 @@ class Files:
         self._has_left = False
 
     @contextlib.contextmanager
-    def installed(self) -> Iterator["Files"]:
+    def installed(self) -> Iterator[Files]:
         """The block is train(). The hooks for the final model stay until the next train()."""
         trainer = self._trainer
         earlier = getattr(trainer.save_model, "__self__", None)
@@ -86,7 +86,7 @@ class Files:
         try:
             fcntl.lockf(_lock_file(self._directory), fcntl.LOCK_EX | flags, 1, byte)
             self._held[lock] = byte
-        except (BlockingIOError, PermissionError):  # POSIX allows both for a lock that is taken
+        except BlockingIOError, PermissionError:  # POSIX allows both for a lock that is taken
             return False
         except OSError as error:
             if error.errno not in (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP):
@@ -194,7 +194,7 @@ class Reporters:
         self._has_reported = False
 
     @contextlib.contextmanager
-    def installed(self) -> Iterator["Reporters"]:
+    def installed(self) -> Iterator[Reporters]:
         """The block is train(). After an exception, a further train() needs the callbacks."""
         handler = self._trainer.callback_handler
         for callback in self._given:

@@ -29,12 +29,7 @@ def variables() -> dict[str, object]:
     """Returns the local and global variables of those functions."""
     found: dict[str, object] = {}
     for frame in frames():
-        own, code = frame.f_locals, frame.f_code
-        found = {**frame.f_globals, **own, **found}
-        # Before Python 3.13, the frame keeps this copy, which would keep old activations alive.
-        is_copy = isinstance(own, dict) and code.co_flags & inspect.CO_OPTIMIZED
-        if is_copy and not {"locals", "vars", "exec"}.intersection(code.co_names):
-            own.clear()
+        found = {**frame.f_globals, **frame.f_locals, **found}
     return {name: value for name, value in found.items() if not str(name).startswith("__")}
 
 

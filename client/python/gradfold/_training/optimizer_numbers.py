@@ -10,8 +10,8 @@ from gradfold._elastic import torch_state
 
 _Groups = list[dict[str, Any]]
 
-_first_groups: "weakref.WeakKeyDictionary[Any, _Groups]" = weakref.WeakKeyDictionary()
-_first_numbers: "weakref.WeakKeyDictionary[Any, _Groups]" = weakref.WeakKeyDictionary()
+_first_groups: weakref.WeakKeyDictionary[Any, _Groups] = weakref.WeakKeyDictionary()
+_first_numbers: weakref.WeakKeyDictionary[Any, _Groups] = weakref.WeakKeyDictionary()
 
 
 def _without_switches(group: dict[str, Any]) -> dict[str, Any]:

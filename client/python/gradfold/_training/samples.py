@@ -14,7 +14,7 @@ class Sample(NamedTuple):
     shape: tuple[int, ...]
     elements: bytes  # of float64
 
-    def is_close(self, other: "Sample", rounding: float) -> bool:
+    def is_close(self, other: Sample, rounding: float) -> bool:
         """True if the samples differ by at most this fraction of the first one's norm."""
         if self.shape != other.shape or len(self.elements) != len(other.elements):
             return False

@@ -113,7 +113,7 @@ class _Pass:
         return self._loaded[number]
 
     def survey(self) -> Survey:
-        def read() -> Generator[Batch, None, None]:
+        def read() -> Generator[Batch]:
             batch_loader = BatchLoader(self._task.loader, self._batch_loader.seed)
             return batch_loader.load_sample(self.indices, first=0)
 
@@ -266,7 +266,7 @@ class SharedPasses:
             self._told.add(kind)
             log_line(f"this worker computes an evaluation alone, because {reason}", is_warning=True)
 
-    def run(self, task: Task, step: int, loop: ElasticLoop | None) -> Generator[object, None, None]:
+    def run(self, task: Task, step: int, loop: ElasticLoop | None) -> Generator[object]:
         """Yields the result of each batch, in order. Close the generator if you leave it early.
 
         Args:

@@ -42,7 +42,7 @@ class Digest(NamedTuple):
         floats = [[float(f"{number:.7g}") for number in sketch] for sketch in self.floats]
         return json.dumps(self._replace(floats=floats))
 
-    def is_like(self, other: "Digest") -> bool:
+    def is_like(self, other: Digest) -> bool:
         if self[:2] != other[:2] or len(self.floats) != len(other.floats):
             return False
         return max(map(sketches.distance_of, self.floats, other.floats), default=0) <= _ROUNDING
@@ -57,7 +57,7 @@ def _as_image(leaf: object) -> torch.Tensor | None:
     return None
 
 
-def _digests_of(batches: Iterable[Batch]) -> Generator[Digest, None, None]:
+def _digests_of(batches: Iterable[Batch]) -> Generator[Digest]:
     """Yields the digest of the first batch, then that of the first two, and so on."""
     hasher, signs = xxhash.xxh32(), random.Random(0)
     totals: list[sketches.Sketch] = []
@@ -89,7 +89,7 @@ class Survey:
     """
 
     def __init__(
-        self, read: Callable[[], Generator[Batch, None, None]], length: int | None, at_least: int
+        self, read: Callable[[], Generator[Batch]], length: int | None, at_least: int
     ) -> None:
         self._read, self._at_least = read, at_least
         enough = _BATCHES_WITHOUT_LENGTH if length is None else length * _SHARE
@@ -103,7 +103,7 @@ class Survey:
                 if digest.batches >= at_least and time.monotonic() > start + limit:
                     break
 
-    def _digests_until(self, count: int) -> Generator[Digest, None, None]:
+    def _digests_until(self, count: int) -> Generator[Digest]:
         """Ends at a batch that cannot be read, because the training may never need that one."""
         with contextlib.suppress(Exception), contextlib.closing(self._read()) as batches:
             with_end = itertools.chain(batches, ["the end"])  # a longer stream differs there

@@ -7,7 +7,7 @@ check is a generator, called a *trial*. It yields the index of a batch, and is s
 import contextlib
 import math
 from collections.abc import Callable, Generator
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 
@@ -23,7 +23,7 @@ class Result(NamedTuple):
     names: tuple[str, ...]  # of the weights that have got a gradient
 
     @staticmethod
-    def of(loss: torch.Tensor | float | None, gradients: Gradients) -> "Result":
+    def of(loss: torch.Tensor | float | None, gradients: Gradients) -> Result:
         present = {name: gradient for name, gradient in gradients.items() if gradient is not None}
         return Result(
             sketches.sketch_of([] if loss is None else [torch.as_tensor(loss)]),
@@ -31,7 +31,7 @@ class Result(NamedTuple):
             tuple(present),
         )
 
-    def distance_to(self, other: "Result") -> float:
+    def distance_to(self, other: Result) -> float:
         """Is relative to the results' size. An overflow of float16 in both counts as equal."""
         if self.names != other.names:
             return math.inf
@@ -39,8 +39,7 @@ class Result(NamedTuple):
         return max(of_losses, sketches.distance_of(self.gradients, other.gradients))
 
 
-_Value = TypeVar("_Value")
-Trial = Generator[int, Result, _Value]
+type Trial[Value] = Generator[int, Result, Value]
 
 
 def advance(trial: Trial[None], result: Result) -> int | None:

@@ -51,7 +51,7 @@ def towards(host: str) -> str | None:
     """Returns this machine's address on the route to a host, or None for loopback or no route."""
     try:
         infos = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     for family, kind, _, _, address in sorted(infos, key=lambda info: info[0] != socket.AF_INET):
         with contextlib.suppress(OSError), socket.socket(family, kind) as probe:

@@ -13,7 +13,7 @@ import multiprocessing.util
 import os
 import threading
 from collections.abc import Callable, Sequence
-from typing import TypeVar, cast
+from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -37,15 +37,14 @@ from gradfold.distributed._work import Coalesced, Work, WorkQueue
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _EVENT_PREFIX = "gradfold"  # begins the names of the profiler's events
 _WITH_SEVERAL_COLLECTIVES = ("all_to_all", "barrier", "sparse_all_reduce")
 
-_open_backends: list["Backend"] = []
+_open_backends: list[Backend] = []
 
 
-def create(options: compat.BackendOptions) -> "Backend":
+def create(options: compat.BackendOptions) -> Backend:
     """Returns the backend of a new group."""
     for device in RECORDING:
         internals.refuse_collectives(device, check_device)
@@ -131,7 +130,7 @@ def _check(name: str, tensors: Tensors, count: int, like: torch.Tensor, times: i
         _shapes.check_fit(name, tensors, like, times)
 
 
-def _only(tensors: Sequence[T]) -> T:
+def _only[T](tensors: Sequence[T]) -> T:
     if len(tensors) != 1:
         raise ValueError(
             f"cannot use {len(tensors)} tensors of one rank: start a process for each device"

@@ -74,7 +74,7 @@ class Topology(NamedTuple):
     servers: PrivateServers | None = None
     main: PrivateServer | None = None
 
-    def subset(self, ranks: Sequence[int], suffix: str) -> "Topology":
+    def subset(self, ranks: Sequence[int], suffix: str) -> Topology:
         """Returns the topology of a child group. Takes ranks of this group, among them `me`."""
         return self._replace(
             me=ranks.index(self.me),

@@ -17,7 +17,7 @@ class Bucket(NamedTuple):
     compression: str
     first_piece: int = 0
 
-    def of_piece(self, index: int) -> "Bucket":
+    def of_piece(self, index: int) -> Bucket:
         return self._replace(first_piece=self.first_piece + index)
 
     def for_communicator(self) -> tuple[str, int, str]:

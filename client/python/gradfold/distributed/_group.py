@@ -104,7 +104,7 @@ class Group:
         kind: tuple[torch.dtype, Reduction] | None = None,
         seconds: float | None = None,
         shape: str | None = None,
-    ) -> "Pending":
+    ) -> Pending:
         """Moves bytes, or with `kind` reduces elements.
 
         Args:
@@ -119,7 +119,7 @@ class Group:
 
     def average(
         self, call: str, bucket: Bucket, segment: Segment, dtype: torch.dtype, memory: object
-    ) -> "Pending":
+    ) -> Pending:
         """Replaces the elements of a segment by the mean, which is compressed between machines."""
         collective = self._communicator.quantize_at(
             segment.send,

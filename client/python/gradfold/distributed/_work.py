@@ -30,7 +30,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Sequence
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import torch
 
@@ -39,7 +39,6 @@ from gradfold._torch_utils.streams import QueuedWork, has_streams, side_streams
 from gradfold.distributed import _callbacks
 from gradfold.distributed._watchdog import TICK, Failure
 
-T = TypeVar("T")
 Start = Callable[[], Callable[[], None] | None]  # returns the finish, or has done everything
 
 _Span = tuple[float, float]  # the first address of a tensor, and the address after its last byte
@@ -100,7 +99,7 @@ class Work(compat.Work):
         self._future: torch.futures.Future[list[torch.Tensor]] | None = None
         self._end_event = internals.begin_event(title, inputs)
 
-    def must_follow(self, earlier: "Work") -> bool:
+    def must_follow(self, earlier: Work) -> bool:
         """True if this call may start only after the end of the earlier call."""
         if self.is_compound or earlier.is_compound:
             return True
@@ -116,7 +115,7 @@ class Work(compat.Work):
     def _used(self) -> list[_Span]:
         return list({*self._written, *map(span_of, self._inputs)})
 
-    def run(self, body: Callable[[], T], is_first: bool = True) -> T | None:
+    def run[T](self, body: Callable[[], T], is_first: bool = True) -> T | None:
         """Notes an exception as the error of the call."""
         try:
             with (
