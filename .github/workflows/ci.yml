@@ -14,10 +14,24 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     container:
-      image: debian:12
+      image: python:3.14-bookworm
       options: --init --privileged # the tests make network namespaces
     steps:
-      - run: apt-get update && apt-get install -y ca-certificates git python3
+      - uses: mamba-org/setup-micromamba@v3
+        with:
+          micromamba-root-path: /opt/conda
+          environment-name: tools
+          create-args: gcc_impl_linux-64=16 gxx_impl_linux-64=16
+          init-shell: none
+      - name: Use GCC 16 and CMake 4.4 with Debian's libraries
+        working-directory: /usr/local/bin
+        run: |
+          pip install 'cmake==4.4.*'
+          for name in cc gcc c++ g++; do
+            printf '#!/bin/sh\nexec %s --sysroot=/ "$@"\n' \
+              "/opt/conda/envs/tools/bin/x86_64-conda-linux-gnu-$name" >"$name"
+            chmod +x "$name"
+          done
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$PWD"
       - run: .ci/run
@@ -30,6 +44,8 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/setup-python@v6
+        with: {python-version-file: .python-version}
       - run: docker version # without an engine, the tests would be skipped
       - run: python3 -m venv build/venv && build/venv/bin/pip install pytest pytest-timeout
       # These tests build gradfold in containers, so they need no C build from conftest.py.
@@ -38,9 +54,8 @@ jobs:
   packages:
     if: github.ref_type == 'tag'
     runs-on: ubuntu-24.04
-    container: debian:12
+    container: python:3.14-bookworm # Debian's own GCC and CMake build its packages
     steps:
-      - run: apt-get update && apt-get install -y ca-certificates git
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$PWD"
       - name: Check that the tag is the version

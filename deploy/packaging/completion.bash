@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Completes gradfold and gradfoldctl in bash. All commands and options come from their help.
+# Completes gradfoldctl in bash. All commands and options come from its help.
 
 _gradfold()
 {
@@ -34,4 +34,4 @@ _gradfold()
     mapfile -t COMPREPLY < <(compgen -W "$words" -- "$current")
 }
 
-complete -F _gradfold gradfold gradfoldctl
+complete -F _gradfold gradfoldctl

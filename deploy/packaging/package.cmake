@@ -5,7 +5,6 @@
 #   gradfoldctl        the tool for servers
 #   libgradfold0       the library
 #   libgradfold-dev    what building against it needs
-#   python3-gradfold   the Python package, with the command gradfold
 
 option(GRADFOLD_SERVICE "Install the systemd service, for the Debian packages" OFF)
 set(GRADFOLD_MAINTAINER "the gradfold authors <gradfold@localhost>" CACHE STRING
@@ -28,18 +27,6 @@ install(FILES deploy/monitoring/prometheus.yml deploy/monitoring/alerts.yml
 
 configure_file(deploy/packaging/debian/changelog.in ${CMAKE_BINARY_DIR}/changelog @ONLY)
 execute_process(COMMAND gzip -9nf ${CMAKE_BINARY_DIR}/changelog COMMAND_ERROR_IS_FATAL ANY)
-
-install(DIRECTORY client/python/gradfold
-    client/python/_gradfold_startup DESTINATION lib/python3/dist-packages COMPONENT python
-    PATTERN __pycache__ EXCLUDE)
-install(DIRECTORY ${GRADFOLD_DIST_INFO} DESTINATION lib/python3/dist-packages COMPONENT python)
-gradfold_script(${CMAKE_BINARY_DIR}/debian-python/gradfold /usr/bin/python3)
-install(PROGRAMS ${CMAKE_BINARY_DIR}/debian-python/gradfold DESTINATION bin COMPONENT python)
-install(CODE "set(ENV{PATH} \"${CMAKE_RUNTIME_OUTPUT_DIRECTORY}:$ENV{PATH}\")
-    set(ENV{PYTHONPATH} \"${CMAKE_SOURCE_DIR}/client/python\")
-    set(ENV{GRADFOLD_LIBRARY} \"$<TARGET_FILE:gradfold_shared>\")" COMPONENT python)
-gradfold_manual(gradfold 1 python ${CMAKE_BINARY_DIR}/debian-python/gradfold)
-gradfold_completion(gradfold python)
 
 set(CPACK_GENERATOR DEB)
 set(CPACK_PACKAGE_VENDOR "the gradfold authors")
@@ -92,12 +79,6 @@ gradfold_package(development libgradfold-dev libdevel "client library of gradfol
     "Headers, the static library, and files for pkg-config and CMake."
     "libgradfold0 (${this})" "libprotobuf-c-dev" "libssl-dev" "libzstd-dev" "libjansson-dev")
 set(CPACK_DEBIAN_DEVELOPMENT_PACKAGE_RECOMMENDS "gradfoldd (${this})") # for gradfold::gradfoldd
-gradfold_package(python python3-gradfold python "client of the gradfold parameter server (Python 3)"
-    "Pushes and pulls NumPy arrays without a copy. With PyTorch 2.9 or newer,\n\
-the package is also a backend of torch.distributed."
-    "python3" "python3-cffi-backend" "python3-numpy" "python3-xxhash" "libgradfold0 (${this})")
-set(CPACK_DEBIAN_PYTHON_PACKAGE_ARCHITECTURE all)
-set(CPACK_DEBIAN_PYTHON_PACKAGE_RECOMMENDS "gradfoldctl (${this})")
 gradfold_package(gradfoldctl gradfoldctl net "command-line tool of the gradfold parameter server"
     "Shows the state of jobs, deletes them, and makes tokens.")
 set(CPACK_DEBIAN_GRADFOLDCTL_PACKAGE_SUGGESTS gradfoldd)
@@ -107,9 +88,6 @@ set(CPACK_DEBIAN_GRADFOLDD_PACKAGE_CONTROL_EXTRA
     ${CMAKE_SOURCE_DIR}/deploy/packaging/debian/postinst
     ${CMAKE_SOURCE_DIR}/deploy/packaging/debian/prerm
     ${CMAKE_SOURCE_DIR}/deploy/packaging/debian/postrm)
-set(CPACK_DEBIAN_PYTHON_PACKAGE_CONTROL_EXTRA
-    ${CMAKE_SOURCE_DIR}/deploy/packaging/debian/python/postinst
-    ${CMAKE_SOURCE_DIR}/deploy/packaging/debian/python/prerm)
 set(CPACK_DEBIAN_LIBRARY_PACKAGE_CONTROL_EXTRA ${CMAKE_SOURCE_DIR}/deploy/packaging/debian/triggers)
 
 include(CPack)

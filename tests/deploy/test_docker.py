@@ -23,6 +23,7 @@ from server import wait_until
 pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(3600)]
 
 BASE_IMAGE = "debian:trixie-slim"
+PYTHON_IMAGE = "python:3.14-slim-trixie"
 COMPOSE = "docker compose -f deploy/torchrun/compose.yaml"
 STEPS = 3000  # in place of the 10000 of the recipes
 WAIT_TIMEOUT_SECONDS = 600
@@ -138,8 +139,9 @@ class Host:
 
 @pytest.fixture(scope="module")
 def engine():
-    if shutil.which("docker") and (
-        succeeds("docker", "image", "inspect", BASE_IMAGE) or succeeds("docker", "pull", BASE_IMAGE)
+    if shutil.which("docker") and all(
+        succeeds("docker", "image", "inspect", image) or succeeds("docker", "pull", image)
+        for image in (BASE_IMAGE, PYTHON_IMAGE)
     ):
         yield Engine("docker")
         return
@@ -164,8 +166,8 @@ def images(engine):
         cleanup.callback(engine.docker, "network", "rm", engine.name)
         with engine.host("builder") as builder:
             docker = shlex.join(engine.client)
-            copy = f"{docker} save {BASE_IMAGE} | {docker} exec -i {builder.name} docker load"
-            run("bash", "-c", copy)
+            save = f"{docker} save {BASE_IMAGE} {PYTHON_IMAGE}"
+            run("bash", "-c", f"{save} | {docker} exec -i {builder.name} docker load")
             builder.sh(f"{COMPOSE} build && docker compose -f deploy/compose.yaml build")
             builder.sh("SERVERS=1 docker compose -f deploy/pool/compose.yaml build")
             builder.sh("docker build -f deploy/Dockerfile --target c-dev -t gradfold-c-dev .")
@@ -420,8 +422,8 @@ def test_the_variant_for_gpus_asks_the_engine_for_one(new_host):
 # -- Installations, by an ordinary user of a new Debian system -------------------------------------
 
 
-def on_new_machine(engine, script, packages="sudo"):
-    container = [*engine.client, "run", "--rm", "--init", "--interactive", BASE_IMAGE]
+def on_new_machine(engine, script, image=BASE_IMAGE, packages="sudo"):
+    container = [*engine.client, "run", "--rm", "--init", "--interactive", image]
     command = shlex.join([*container, "bash", "-ec", NEW_MACHINE, "bash", packages, script])
     return run("bash", "-c", f"git ls-files -z | tar --null -T - -c | {command}")
 
@@ -434,19 +436,19 @@ def push_and_pull():
 
 def test_the_tests_of_the_quick_start_pass(engine):
     """The container has a newer Debian than CI, and no right to make namespaces."""
-    assert on_new_machine(engine, "tests/run").endswith(" 0 failed\n")
+    assert on_new_machine(engine, "tests/run", PYTHON_IMAGE).endswith(" 0 failed\n")
 
 
 def test_the_installation_with_pip(engine):
     install = pasted("README.md", "pip install .")
     assert install == pasted("docs/quickstart.md", "pip install .")
-    assert "[1. 1. 1.]" in on_new_machine(engine, install + push_and_pull())
+    assert "[1. 1. 1.]" in on_new_machine(engine, install + push_and_pull(), PYTHON_IMAGE)
 
 
 def test_the_installation_without_root(engine):
     install = pasted("docs/quickstart.md", "deploy/packaging/wheels --install")
     script = f"python3 -m venv ~/env\n. ~/env/bin/activate\n{install}{push_and_pull()}"
-    assert "[1. 1. 1.]" in on_new_machine(engine, script, packages="python3-venv")
+    assert "[1. 1. 1.]" in on_new_machine(engine, script, PYTHON_IMAGE, packages="")
 
 
 def test_the_installation_from_source_builds_a_worker_in_c(engine):

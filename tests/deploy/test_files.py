@@ -181,7 +181,7 @@ class Documentation(unittest.TestCase):
         packages = re.findall(
             r"^ *gradfold_package\(\w+ ([\w-]+)", text_of("packaging/package.cmake"), re.M
         )
-        self.assertGreater(len(packages), 4)
+        self.assertGreater(len(packages), 3)
         for package in packages:
             self.assertIn(f"`{package}`", readme)
         tool = os.path.join(server.BIN[0], "gradfoldctl")
@@ -198,7 +198,7 @@ class Documentation(unittest.TestCase):
             self.assertIn(option, known)
 
 
-@unittest.skipUnless(importlib.util.find_spec("yaml"), "python3-yaml is not installed")
+@unittest.skipUnless(importlib.util.find_spec("yaml"), "PyYAML is not installed")
 @pytest.mark.exhaustive
 class Containers(unittest.TestCase):
     """Checks torchrun/compose.yaml without running it. test_docker.py runs the containers."""
@@ -270,7 +270,7 @@ class Containers(unittest.TestCase):
             self.assertIn(f"/etc/prometheus/{rules}", targets)
 
 
-@unittest.skipUnless(importlib.util.find_spec("yaml"), "python3-yaml is not installed")
+@unittest.skipUnless(importlib.util.find_spec("yaml"), "PyYAML is not installed")
 @pytest.mark.exhaustive
 class Kubernetes(unittest.TestCase):
     """Checks single files. tests/deploy/kubernetes gives all of them to a Kubernetes API server."""

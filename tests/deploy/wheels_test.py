@@ -114,7 +114,7 @@ def sums(python, server):
 
 def installed(name, command, cwd):
     """The folder of the programs of a new virtual environment."""
-    run(sys.executable, "-m", "venv", "--system-site-packages", SCRATCH / name)
+    run(sys.executable, "-m", "venv", SCRATCH / name)
     run("bash", "-ec", f". {SCRATCH / name}/bin/activate\n{command}", cwd=cwd)
     return SCRATCH / name / "bin"
 
@@ -236,7 +236,7 @@ class Conda(unittest.TestCase):
                 cls.prefix,
                 "--channel",
                 "conda-forge",
-                "python=3.11",
+                "python=3.14",
                 "cffi",
                 "numpy",
                 "python-xxhash",
