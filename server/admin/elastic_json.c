@@ -16,9 +16,15 @@ enum {
     SLOW_FACTOR = 2       /* a worker that needs so many times the usual time is marked */
 };
 
+struct part *job_shown_part(const struct job *job)
+{
+    struct part *main = job_main_part(job);
+    return main->internal && !main->is_elastic && job->elastic != NULL ? job->elastic->part : main;
+}
+
 bool part_shows_elastic_job(const struct part *part)
 {
-    return part->is_elastic && !part->deleted && part == job_main_part(part->job);
+    return part->is_elastic && !part->deleted && part == job_shown_part(part->job);
 }
 
 /* The node is checked, because a client can mark any node as the loss. */

@@ -196,6 +196,15 @@ class Health(Case):
         self.assertGreaterEqual(after["state_ms"], before["state_ms"] - 10)
         self.assertEqual(events, ["server restarted"])
 
+    def test_a_receipt_does_not_hide_a_finished_job_after_a_restart(self):
+        options = ("--state-dir", self.path("state"))
+        with Server(*options) as self.server, gradfold.connect(self.address()) as client:
+            self.train([3, 2, 1.25])
+            client.create_job(gradfold.Part(self.job, "receipt"), LIKE, 1, internal=True)
+        with Server(*options) as self.server:
+            self.assertRegex(self.output("status"), r"step 3 of 3 +1.25 .* finished")
+            self.assertEqual(self.metric("finished"), 1)
+
     def test_fast_rounds_keep_their_norms_and_their_last_round(self):
         client = self.client()
         client.create_job(self.job, LIKE, 1, durability="memory")
