@@ -1,5 +1,6 @@
 #include "admin/history_files.h"
 
+#include <errno.h>
 #include <fcntl.h>
 #include <inttypes.h>
 #include <stdio.h>
@@ -53,15 +54,45 @@ static bool is_plausible(uint64_t id)
     return id / 1000000 < (uint64_t)time(NULL) + DAY_S;
 }
 
-static void read_facts(struct history_store *store, const char *line)
+/* Cuts the first word off the line. */
+static const char *take_word(char **line)
 {
-    char name[LIMIT_NAME + 1];
+    return *line != NULL ? strsep(line, " ") : "";
+}
+
+static bool take_name(char **line, const char **name)
+{
+    *name = take_word(line);
+    return **name != '\0' && strlen(*name) <= LIMIT_NAME;
+}
+
+static bool take_number(char **line, uint64_t *number)
+{
+    const char *word = take_word(line);
+    char *end;
+    errno = 0;
+    *number = strtoull(word, &end, 10);
+    return errno == 0 && end != word && *end == '\0';
+}
+
+static bool take_real(char **line, double *number)
+{
+    const char *word = take_word(line);
+    char *end;
+    *number = strtod(word, &end);
+    return end != word && *end == '\0';
+}
+
+static void read_facts(struct history_store *store, char *line)
+{
+    const char *name;
     struct job_facts facts;
-    const int n =
-        sscanf(line, "job %255s %" SCNu64 " %" SCNu64 " %" SCNu64 " %" SCNu64 " %lf", name,
-               &facts.created, &facts.run, &facts.finished, &facts.waited, &facts.loss);
-    struct job_history *job =
-        n == 6 && is_plausible(facts.created) ? history_store_job(store, name) : NULL;
+    if (!take_name(&line, &name) || !take_number(&line, &facts.created) ||
+        !take_number(&line, &facts.run) || !take_number(&line, &facts.finished) ||
+        !take_number(&line, &facts.waited) || !take_real(&line, &facts.loss) ||
+        !is_plausible(facts.created))
+        return;
+    struct job_history *job = history_store_job(store, name);
     if (job == NULL || facts.created < job->facts.created)
         return;
     if (facts.created > job->facts.created)
@@ -70,19 +101,25 @@ static void read_facts(struct history_store *store, const char *line)
     store->last_id = MAX(store->last_id, facts.created);
 }
 
-static void read_entry(struct history_store *store, const char *line)
+static void read_entry(struct history_store *store, enum entry_kind kind, char *line)
 {
-    char kind;
-    char name[LIMIT_NAME + 1];
-    uint64_t id;
-    size_t bytes;
-    int at = 0;
-    const int n = sscanf(line, "%c %" SCNu64 " %255s %zu %n", &kind, &id, name, &bytes, &at);
-    if (n != 4 || at == 0 || strlen(line + at) != bytes || !is_plausible(id))
+    const char *name;
+    uint64_t id, bytes;
+    if (!take_number(&line, &id) || !take_name(&line, &name) || !take_number(&line, &bytes) ||
+        line == NULL || bytes == 0 || strlen(line) != bytes || !is_plausible(id))
         return;
     struct job_history *job = history_store_job(store, name);
     if (job != NULL && id > job->facts.created)
-        history_store_add(store, job, kind == 'E' ? ENTRY_EVENT : ENTRY_ROUND, id, line + at);
+        history_store_add(store, job, kind, id, line);
+}
+
+static void read_line(struct history_store *store, char *line)
+{
+    const char *kind = take_word(&line);
+    if (strcmp(kind, "job") == 0)
+        read_facts(store, line);
+    else
+        read_entry(store, kind[0] == ENTRY_EVENT ? ENTRY_EVENT : ENTRY_ROUND, line);
 }
 
 static void read_lines(struct history_store *store, const char *path)
@@ -95,7 +132,7 @@ static void read_lines(struct history_store *store, const char *path)
         if (line[n - 1] != '\n') /* the last one may be incomplete */
             continue;
         line[n - 1] = '\0';
-        (line[0] == 'j' ? read_facts : read_entry)(store, line);
+        read_line(store, line);
         history_store_trim(store);
     }
     free(line);

@@ -132,6 +132,8 @@ static void damaged_lines_are_left_out(void **state)
     add_event(w, "small", "a");
     reopen(w);
     damage(w, 3, "18 {\"detail\":{\"a\":1}\n"); /* the last } is missing */
+    damage(w, 4, "0 \n");                       /* no object */
+    damage(w, 5, "2\n");
     damage(w, 2, "20 {\"detail\":\"cut");
     add_event(w, "small", "b");
     reopen(w);
