@@ -278,6 +278,9 @@ static void restore_job(struct history *h, struct job_history *job, const struct
         job->facts.finished = job_history_last_id(job);
         history_files_add_facts(&h->files, job);
     }
+    /* The files of 0.18.0 name no run, so the job would seem new when its workers return. */
+    if (job->facts.run == 0 && part->job->elastic != NULL)
+        job->facts.run = part->job->elastic->part->uid;
     notes->created = job->facts.created;
     if (is_finished && job->facts.finished != 0) {
         notes->finished_before_ms = age_at(next_id(h), job->facts.finished) / 1000;

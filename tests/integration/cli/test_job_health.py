@@ -6,6 +6,7 @@ import math
 import re
 import time
 import urllib.request
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -204,6 +205,17 @@ class Health(Case):
         with Server(*options) as self.server:
             self.assertRegex(self.output("status"), r"step 3 of 3 +1.25 .* finished")
             self.assertEqual(self.metric("finished"), 1)
+
+    def test_a_history_without_facts_goes_on_when_its_job_does(self):
+        """0.18.0 has written only rounds and events."""
+        options = ("--state-dir", self.path("state"))
+        with Server(*options) as self.server:
+            self.train([5, 4, 3])
+        file = Path(self.path("state"), "history")
+        file.write_bytes(re.sub(rb"(?m)^job .*\n", b"", file.read_bytes()))
+        with Server(*options) as self.server:
+            self.train([5, 4, 3, 2, 1])
+            self.assertEqual([entry["loss"] for entry in self.history()["rounds"]], [5, 4, 3, 2, 1])
 
     def test_fast_rounds_keep_their_norms_and_their_last_round(self):
         client = self.client()
