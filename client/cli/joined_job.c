@@ -174,8 +174,15 @@ static long long job_rank(const json_t *job)
            (json_is_true(json_object_get(job, "internal")) ? 1LL << 32 : 0);
 }
 
+static bool has_loss(const json_t *job)
+{
+    return json_is_number(json_object_get(job, "loss")) ||
+           json_is_true(json_object_get(job, "loss_is_non_finite"));
+}
+
 /* The coordinator of an elastic job is the server that has done most steps. In a tie, it is the one
- * with live workers, or else with the newest checkpoint. After a failover, it has no checkpoint. */
+ * with live workers, or else with the newest checkpoint. After a failover, it has no checkpoint.
+ * Of a finished job, only the last coordinator knows the loss. */
 static bool job_is_better(const json_t *job, const json_t *known)
 {
     static const char *const keys[] = {"step", "live_workers", "checkpoint_step"};
@@ -184,6 +191,8 @@ static bool job_is_better(const json_t *job, const json_t *known)
         if ((a == NULL) != (b == NULL) || json_integer_value(a) != json_integer_value(b))
             return b == NULL || (a != NULL && json_integer_value(a) > json_integer_value(b));
     }
+    if (has_loss(job) != has_loss(known))
+        return has_loss(job);
     return job_rank(job) < job_rank(known);
 }
 

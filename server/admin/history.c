@@ -176,6 +176,7 @@ void history_add_round(struct history *h, const struct round *round)
         return;
     if (part_shows_elastic_job(round->part) && elastic_read_loss(round, &loss)) {
         of_core->notes.has_loss = true;
+        job->facts.steps = round->number + 1;
         job->facts.loss = of_core->notes.loss = loss;
         traces_note_number(round, "loss", loss, NO_WORKER, round->closed_ms);
     }
@@ -238,6 +239,14 @@ void history_note_creation(struct history *h, const struct part *part)
     history_store_trim(&h->store);
 }
 
+/* A loss is outdated if the job has gone on with another server, or back to a checkpoint. */
+static void note_loss(const struct job_facts *facts, struct job *job)
+{
+    job->notes.has_loss = job->elastic != NULL && facts->steps != 0 &&
+                          facts->steps == elastic_job_steps_done(job->elastic);
+    job->notes.loss = facts->loss;
+}
+
 static void review_job(struct history *h, struct job_history *job, const struct part *part,
                        uint64_t now_ms, bool is_last)
 {
@@ -251,6 +260,7 @@ static void review_job(struct history *h, struct job_history *job, const struct 
         job->facts.waited = open->number + 1;
         add_wait(h, job, open);
     }
+    note_loss(&job->facts, part->job);
     if (!activity.is_finished)
         job->facts.finished = part->job->notes.finished_before_ms = 0;
     else if (job->facts.finished == 0)
@@ -282,13 +292,11 @@ static void restore_job(struct history *h, struct job_history *job, const struct
     if (job->facts.run == 0 && part->job->elastic != NULL)
         job->facts.run = part->job->elastic->part->uid;
     notes->created = job->facts.created;
-    if (is_finished && job->facts.finished != 0) {
+    note_loss(&job->facts, part->job);
+    if (is_finished && job->facts.finished != 0)
         notes->finished_before_ms = age_at(next_id(h), job->facts.finished) / 1000;
-        notes->has_loss = isfinite(job->facts.loss);
-        notes->loss = job->facts.loss;
-    }
     add_event(h, job, part, "server restarted",
-              is_finished ? "the job had finished" : "the job continues");
+              is_finished ? "the job had finished" : "the job was restored");
 }
 
 bool history_write(const struct history *h, const char *job, uint64_t after, struct text *out)

@@ -32,8 +32,9 @@ static void write_entry(struct text *out, const struct job_history *job,
 static void write_facts(struct text *out, const struct job_history *job)
 {
     const struct job_facts *facts = &job->facts;
-    text_format(out, "job %s %" PRIu64 " %" PRIu64 " %" PRIu64 " %" PRIu64 " %.17g\n", job->name,
-                facts->created, facts->run, facts->finished, facts->waited, facts->loss);
+    text_format(out, "job %s %" PRIu64 " %" PRIu64 " %" PRIu64 " %" PRIu64 " %" PRIu64 " %.17g\n",
+                job->name, facts->created, facts->run, facts->finished, facts->waited, facts->steps,
+                facts->loss);
 }
 
 void history_files_add_last_entry(struct history_files *files, const struct job_history *job)
@@ -89,8 +90,8 @@ static void read_facts(struct history_store *store, char *line)
     struct job_facts facts;
     if (!take_name(&line, &name) || !take_number(&line, &facts.created) ||
         !take_number(&line, &facts.run) || !take_number(&line, &facts.finished) ||
-        !take_number(&line, &facts.waited) || !take_real(&line, &facts.loss) ||
-        !is_plausible(facts.created))
+        !take_number(&line, &facts.waited) || !take_number(&line, &facts.steps) ||
+        !take_real(&line, &facts.loss) || !is_plausible(facts.created))
         return;
     struct job_history *job = history_store_job(store, name);
     if (job == NULL || facts.created < job->facts.created)

@@ -1,6 +1,5 @@
 #include "admin/history_store.h"
 
-#include <math.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/param.h>
@@ -32,7 +31,7 @@ struct job_history *history_store_job(struct history_store *store, const char *n
     const size_t name_bytes = strlen(name) + 1;
     if (job != NULL || (job = malloc(sizeof *job + name_bytes)) == NULL)
         return job;
-    *job = (struct job_history){.bytes = sizeof *job + name_bytes, .facts.loss = NAN};
+    *job = (struct job_history){.bytes = sizeof *job + name_bytes};
     memcpy(job->name, name, name_bytes);
     list_init(&job->entries);
     list_append(&store->jobs, &job->link);
@@ -76,7 +75,7 @@ void history_store_clear(struct history_store *store, struct job_history *job)
 {
     list_each (link, &job->entries)
         drop_entry(store, job, history_entry_of(link));
-    job->facts = (struct job_facts){.loss = NAN};
+    job->facts = (struct job_facts){0};
     job->credited_s = 0;
     job->next_round = 0;
 }

@@ -29,7 +29,8 @@ struct job_facts {
     uint64_t run;      /* of an elastic job */
     uint64_t finished; /* 0: the job is not finished */
     uint64_t waited;   /* 1 + the last round with an event about missing workers */
-    double loss;       /* of the last step of an elastic job, or NAN */
+    uint64_t steps;    /* of an elastic job, when it had the `loss` */
+    double loss;
 };
 
 struct job_history {

@@ -26,8 +26,8 @@ class Health(Case):
         super().setUp()
         self.job = f"job-{next(numbers)}"
 
-    def client(self):
-        return self.enterContext(gradfold.connect("{}:{}".format(*self.server.address)))
+    def client(self, servers=None):
+        return self.enterContext(gradfold.connect(servers or self.address()))
 
     def summary(self):
         return json.loads(self.server.http(f"/v1/jobs/{self.job}?nodes=0"))
@@ -121,10 +121,17 @@ class Health(Case):
         self.expect_everywhere("WARNING: 'loss' of worker 1 was NaN or infinite in round 1")
         self.assertEqual(self.metric("non_finite_total"), 1)
 
-    def train(self, losses, **options):
+    def train(self, losses, servers=None, **options):
         """Returns the loop, which has made a step with two micro-batches for each loss."""
         loop = gradfold.ElasticLoop(
-            self.client(), self.job, {}, LIKE, 2, metrics=True, check_determinism=False, **options
+            self.client(servers),
+            self.job,
+            {},
+            LIKE,
+            2,
+            metrics=True,
+            check_determinism=False,
+            **options,
         )
         with loop:
             for step in loop.steps(len(losses)):
@@ -216,6 +223,30 @@ class Health(Case):
         with Server(*options) as self.server:
             self.train([5, 4, 3, 2, 1])
             self.assertEqual([entry["loss"] for entry in self.history()["rounds"]], [5, 4, 3, 2, 1])
+
+    def test_a_finished_job_on_two_restarted_servers_keeps_its_loss(self):
+        def pool(*servers):
+            return ",".join("{}:{}".format(*server.address) for server in servers)
+
+        a, b = ("--state-dir", self.path("a")), ("--state-dir", self.path("b"))
+        with Server(*a) as first, Server(*b) as second:
+            self.train([3, 2, 1.25], pool(first, second))
+        with Server(*a) as first, Server(*b) as second:
+            for servers in (pool(first, second), pool(second, first)):
+                said = self.output("status", GRADFOLD_SERVER=servers)
+                self.assertRegex(said, r"step 3 of 3 +1.25 .* finished")
+
+    def test_an_old_loss_is_not_the_final_one_after_a_crash(self):
+        options = ("--state-dir", self.path("state"))
+        with Server(*options) as self.server:
+            self.train([5, 4, 3])
+        file = Path(self.path("state"), "history")
+        before_the_last_second = file.read_bytes()
+        with Server(*options) as self.server:
+            self.train([5, 4, 3, 2, 1])
+        file.write_bytes(before_the_last_second)
+        with Server(*options) as self.server:
+            self.assertEqual((self.summary()["step"], self.summary()["loss"]), (5, None))
 
     def test_fast_rounds_keep_their_norms_and_their_last_round(self):
         client = self.client()
