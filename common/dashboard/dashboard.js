@@ -451,12 +451,14 @@ class JobView {
     const events = news.events
       .filter((event) => event.event !== "workers missing" || isMain(event))
       .map((event) => ({time: event.time, text: `${event.event}: ${event.detail}`}));
-    for (const round of news.rounds.filter(isMain)) {
+    const byId = (a, b) => a.id - b.id; // after a failover, several servers have rounds
+    for (const round of news.rounds.filter(isMain).sort(byId)) {
       round.of = new Map(round.workers.map((worker) => [worker.worker, worker]));
       if (this.rounds.length > 0)
         events.push(...changes(this.rounds.at(-1), round));
       this.rounds.push(round);
     }
+    this.rounds.sort(byId);
     while (this.rounds.length > ROUNDS_MAX)
       this.rounds = thin(this.rounds);
     const all = [...this.workers, ...news.rounds.flatMap((round) => [...round.of?.keys() ?? []])];

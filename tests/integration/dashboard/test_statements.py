@@ -221,26 +221,53 @@ def test_the_lines_of_an_empty_page_create_a_job(page):
     names["client"].close()
 
 
+@contextlib.contextmanager
+def dashboard_of(pool):
+    """Yields the address of the page for several servers."""
+    command = [f"{BIN[0]}/gradfoldctl", "dashboard", "--port=0", f"--server={pool}"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as dashboard:
+        try:
+            yield dashboard.stdout.readline().split()[0]
+        finally:
+            dashboard.terminate()
+
+
+def test_a_curve_has_the_steps_of_all_coordinators(page, client):
+    def train(client, steps):
+        with gradfold.ElasticLoop(client, "job", {}, LIKE, 1, check_determinism=False) as loop:
+            for _ in loop.steps(steps):
+                for index in loop.microbatches():
+                    loop.push(index, ONES, 1)
+                loop.mean()
+
+    with Server() as other:
+        address = "{}:{}".format(*other.address)
+        pool = f"{address},{page.address}"
+        train(client, 3)
+        with gradfold.connect(pool) as both:
+            train(both, 4)
+        with gradfold.connect(address) as later:
+            train(later, 7)
+        with dashboard_of(pool) as url:
+            page.browser.open(f"{url}#job")
+            page.until("mean 1")
+            rows = page.run("return [...view.charts.values()][0].rows")
+    assert [step for step, _ in rows] == list(range(7))
+
+
 def test_a_spread_job_is_one_job(page):
     with Server() as other:
         pool = "{},{}:{}".format(page.address, *other.address)
-        command = [f"{BIN[0]}/gradfoldctl", "dashboard", "--port=0", f"--server={pool}"]
-        with (
-            gradfold.connect(pool) as client,
-            subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as dashboard,
-        ):
-            try:
-                client.create_job("wide", LIKE, 2, spread=True)
-                client.push("wide", 0, 0, 0, ONES, final=True)
-                time.sleep(0.1)
-                client.push("wide", 0, 1, 0, ONES, final=True)
-                page.browser.open(dashboard.stdout.readline().split()[0].removesuffix("/"))
-                page.until("spread over 2 servers, the slowest is 127.0.0.1:")
-                assert len(page.all(".jobs a")) == 1
-                other.stop()
-                page.until("waits for a server that does not answer")
-            finally:
-                dashboard.terminate()
+        with gradfold.connect(pool) as client, dashboard_of(pool) as url:
+            client.create_job("wide", LIKE, 2, spread=True)
+            client.push("wide", 0, 0, 0, ONES, final=True)
+            time.sleep(0.1)
+            client.push("wide", 0, 1, 0, ONES, final=True)
+            page.browser.open(url.removesuffix("/"))
+            page.until("spread over 2 servers, the slowest is 127.0.0.1:")
+            assert len(page.all(".jobs a")) == 1
+            other.stop()
+            page.until("waits for a server that does not answer")
 
 
 def test_a_token_is_the_password_over_https(page):
