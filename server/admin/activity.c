@@ -63,11 +63,25 @@ uint32_t lost_workers(const struct part *part, uint64_t now_ms, bool only_missin
     return n;
 }
 
+/* The recent pause that all connected workers have made, such as a forward pass between the short
+ * rounds of two backward passes. A pause of only some is a stall. */
+static uint64_t common_pause_ms(const struct part *part)
+{
+    uint64_t pause_ms = UINT64_MAX;
+    for (const struct pusher *p = part->pushers; p < part->pushers + part->n_pushers; p++) {
+        const struct seat *seat = seat_of(part, p->worker);
+        if (seat != NULL && seat->peer != NULL)
+            pause_ms = MIN(pause_ms, p->gap_ms);
+    }
+    return pause_ms == UINT64_MAX ? 0 : pause_ms;
+}
+
 /* The time since `since_ms` if it is much longer than a round takes, and else 0. */
 static uint64_t unusual_silence_ms(const struct part *part, uint64_t since_ms, uint64_t now_ms)
 {
     const uint64_t silence_ms = age_at(now_ms, since_ms);
-    return silence_ms > SILENCE_MS + TIMEOUT_ROUNDS * usual_ms(part) ? silence_ms : 0;
+    const uint64_t usual = MAX(usual_ms(part), common_pause_ms(part));
+    return silence_ms > SILENCE_MS + TIMEOUT_ROUNDS * usual ? silence_ms : 0;
 }
 
 static struct activity finished_at(const struct part *part, uint64_t since_ms)

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import wire
 from raw_training import RawTraining
-from server import Server, wait_until
+from server import SCALE, Server, wait_until
 from tool import Case, numbers
 
 import gradfold
@@ -75,6 +75,25 @@ class Health(Case):
         self.assertGreaterEqual(self.metric("stalled_seconds"), 2)
         wait_until(lambda: self.history()["events"], "the event")
         self.assertEqual([event["detail"] for event in self.history()["events"]], ["worker 0"])
+
+    @pytest.mark.slow
+    def test_a_pause_of_all_workers_may_recur_but_a_stall_may_not(self):
+        """The backend has many short rounds between two forward passes."""
+        paused, stalled = self.job, f"{self.job}-stalled"
+        workers = self.connections(2)
+        for name in (paused, stalled):
+            self.client().create_job(name, LIKE, 2)
+        self.job = stalled
+        self.push_raw(workers[0], 0, 0)
+        time.sleep(4)
+        self.push_raw(workers[1], 1, 0)
+        for self.job, first in ((paused, 0), (stalled, 1)):
+            for round_number in range(first, 12):
+                for worker, connection in enumerate(workers):
+                    self.push_raw(connection, worker, round_number)
+        wait_until(lambda: self.summary()["state"] == "no workers", "the silence", 30 * SCALE)
+        self.job = paused
+        self.assertEqual(self.summary()["state"], "running")
 
     def test_a_job_with_a_quorum_runs_on_and_names_its_lost_workers(self):
         self.client().create_job(self.job, LIKE, 3, quorum=1)
