@@ -49,7 +49,8 @@ static uint64_t row_bytes(const struct table *table)
 
 static void prefetch_row(const unsigned char *row, uint64_t bytes)
 {
-    for (uint64_t at = 0; at < bytes + LINE_BYTES - 1 && at < AHEAD_BYTES; at += LINE_BYTES)
+    const uint64_t end = bytes > AHEAD_BYTES - LINE_BYTES ? AHEAD_BYTES : bytes + LINE_BYTES - 1;
+    for (uint64_t at = 0; at < end; at += LINE_BYTES)
         __builtin_prefetch(row + at);
 }
 
