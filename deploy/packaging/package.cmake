@@ -28,6 +28,11 @@ install(FILES deploy/monitoring/prometheus.yml deploy/monitoring/alerts.yml
 configure_file(deploy/packaging/debian/changelog.in ${CMAKE_BINARY_DIR}/changelog @ONLY)
 execute_process(COMMAND gzip -9nf ${CMAKE_BINARY_DIR}/changelog COMMAND_ERROR_IS_FATAL ANY)
 
+# The debug packages name their files by build ID, which not every GCC writes by default.
+foreach(target gradfold_shared gradfoldd gradfoldctl)
+    target_link_options(${target} PRIVATE -Wl,--build-id)
+endforeach()
+
 set(CPACK_GENERATOR DEB)
 set(CPACK_PACKAGE_VENDOR "the gradfold authors")
 set(CPACK_PACKAGE_CONTACT ${GRADFOLD_MAINTAINER})
