@@ -192,6 +192,9 @@ class Documentation(unittest.TestCase):
             "--user",
             "--nodes",
             "--gpus-per-node",
+            "--cpus-per-gpu",
+            "--cpus-per-task",
+            "--exclusive",
             "--checkpoint-dir",
         }
         for option in set(re.findall(r"`(--[a-z-]+)`", readme)) - of_other_programs:
