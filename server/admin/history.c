@@ -180,6 +180,8 @@ void history_add_round(struct history *h, const struct round *round)
         job->facts.loss = of_core->notes.loss = loss;
         traces_note_number(round, "loss", loss, NO_WORKER, round->closed_ms);
     }
+    if (part_shows_elastic_job(round->part)) /* a job can go on and finish between two reviews */
+        job->facts.finished = of_core->notes.finished_before_ms = 0;
     if (take_credit(job, reserve_of(round)))
         add_round(h, job, round, 0);
     history_store_trim(&h->store);

@@ -267,6 +267,18 @@ class Health(Case):
         with Server(*options) as self.server:
             self.assertEqual((self.summary()["step"], self.summary()["loss"]), (5, None))
 
+    def test_a_finished_job_that_goes_on_gets_a_new_time_and_loss(self):
+        options = ("--state-dir", self.path("state"))
+        with Server(*options) as self.server:
+            self.train([5, 4, 3])
+        with Server(*options) as self.server:
+            began = time.monotonic()
+            self.train([5, 4, 3, 2, 1])
+        with Server(*options) as self.server:
+            job = self.summary()
+            self.assertLessEqual(job["state_ms"], 1000 * (time.monotonic() - began) + 10)
+        self.assertEqual((job["state"], job["loss"]), ("finished", 1))
+
     def test_fast_rounds_keep_their_norms_and_their_last_round(self):
         client = self.client()
         client.create_job(self.job, LIKE, 1, durability="memory")
