@@ -21,9 +21,14 @@ static int compare_numbers(const void *a, const void *b)
            (*(const uint64_t *)a < *(const uint64_t *)b);
 }
 
-uint64_t lower_median(uint64_t *numbers, size_t n)
+void sort_numbers(uint64_t *numbers, size_t n)
 {
     qsort(numbers, n, sizeof *numbers, compare_numbers);
+}
+
+uint64_t lower_median(uint64_t *numbers, size_t n)
+{
+    sort_numbers(numbers, n);
     return n > 0 ? numbers[(n - 1) / 2] : 0;
 }
 

@@ -221,6 +221,8 @@ uint32_t lost_workers(const struct part *part, uint64_t now_ms, bool only_missin
 /* The usual time from the first offer of a round to its sums. */
 uint64_t usual_exchange_ms(const struct part *part);
 
+void sort_numbers(uint64_t *numbers, size_t n);
+
 /* Sorts the numbers. Of two, the median is the lower one. 0: there is none. */
 uint64_t lower_median(uint64_t *numbers, size_t n);
 

@@ -17,25 +17,35 @@ static void add_warning(struct warnings *warnings, const char *sentence)
     text_json(warnings->out, sentence);
 }
 
-static void write_lost_workers(struct text *out, const struct part *part, uint64_t now_ms)
+struct lost_workers {
+    uint64_t numbers[TRACED_WORKERS]; /* ascending */
+    unsigned n;
+};
+
+static void find_lost_workers(struct lost_workers *lost, const struct part *part, uint64_t now_ms)
 {
-    unsigned n = 0;
+    lost->n = 0;
     for (const struct pusher *p = part->pushers; p < part->pushers + part->n_pushers; p++)
         if (pusher_is_lost(part, p, now_ms))
-            text_format(out, "%s%u", n++ == 0 ? ",\"lost_workers\":[" : ",", p->worker);
-    text_add(out, n > 0 ? "]" : "");
+            lost->numbers[lost->n++] = p->worker;
+    sort_numbers(lost->numbers, lost->n);
 }
 
-static void warn_of_lost_workers(struct warnings *warnings, const struct part *part,
-                                 uint64_t now_ms)
+static void write_lost_workers(struct text *out, const struct lost_workers *lost)
+{
+    for (unsigned i = 0; i < lost->n; i++)
+        text_format(out, "%s%" PRIu64, i == 0 ? ",\"lost_workers\":[" : ",", lost->numbers[i]);
+    text_add(out, lost->n > 0 ? "]" : "");
+}
+
+static void warn_of_lost_workers(struct warnings *warnings, const struct lost_workers *lost)
 {
     char list[MISSING_SHOWN * 16] = "", sentence[sizeof list + 64];
     int length = 0;
-    unsigned n = 0;
-    for (const struct pusher *p = part->pushers; p < part->pushers + part->n_pushers; p++)
-        if (pusher_is_lost(part, p, now_ms) && n++ < MISSING_SHOWN)
-            length += snprintf(list + length, sizeof list - (size_t)length, "%s%u",
-                               n > 1 ? ", " : "", p->worker);
+    const unsigned n = lost->n;
+    for (unsigned i = 0; i < n && i < MISSING_SHOWN; i++)
+        length += snprintf(list + length, sizeof list - (size_t)length, "%s%" PRIu64,
+                           i > 0 ? ", " : "", lost->numbers[i]);
     if (n > MISSING_SHOWN)
         snprintf(sentence, sizeof sentence, "workers %s and %u more are lost", list,
                  n - MISSING_SHOWN);
@@ -67,10 +77,12 @@ void warnings_write(struct text *out, const struct part *part, uint64_t now_ms)
     const struct elastic_job *elastic = part->job->elastic;
     struct warnings warnings = {.out = out};
     struct error dispute;
-    write_lost_workers(out, part, now_ms);
+    struct lost_workers lost;
+    find_lost_workers(&lost, part, now_ms);
+    write_lost_workers(out, &lost);
     if (part->job->notes.non_finite.count > 0)
         text_number(out, "non_finite", part->job->notes.non_finite.count);
-    warn_of_lost_workers(&warnings, part, now_ms);
+    warn_of_lost_workers(&warnings, &lost);
     warn_of_non_finite(&warnings, part);
     if (elastic != NULL && elastic->disputed_until != 0) {
         dispute_describe(elastic, &dispute);

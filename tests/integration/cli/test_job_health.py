@@ -98,8 +98,8 @@ class Health(Case):
     def test_a_job_with_a_quorum_runs_on_and_names_its_lost_workers(self):
         self.client().create_job(self.job, LIKE, 3, quorum=1)
         workers = self.connections(3)
-        for worker, connection in enumerate(workers):
-            self.push_raw(connection, worker, worker)
+        for round_number, worker in enumerate([2, 1, 0]):
+            self.push_raw(workers[worker], worker, round_number)
         self.assertNotIn("lost_workers", self.summary())
         workers[1].close()
         wait_until(lambda: "lost_workers" in self.summary(), "the loss")
