@@ -42,7 +42,7 @@ PACKAGES = {
     "hf": "huggingface_hub",
 }
 # Other clients ignore autocommit=False, or write to the server's /tmp, which an account may lack.
-# The Hub's client needs discard(), because of findings/hf_filesystem_keeps_failed_uploads.sh.
+# Without discard(), huggingface_hub 2.9 leaves the whole file of a failed upload in $TMPDIR.
 URLS_WITH_COMMIT = ("s3://", "s3a://", "gs://", "gcs://", "hf://buckets/")
 TIME_KEYS = ("LastModified", "mtime", "last_modified", "modified", "time")
 # Google's quotaExceeded limits a rate. To take it for a full bucket would delete older files.
@@ -126,7 +126,7 @@ def open_file_system(url):
         import fsspec
 
         webdav = fsspec.config.conf.get("webdav", {})
-        if isinstance(webdav.get("auth"), list):  # findings/webdav4_refuses_its_password.sh
+        if isinstance(webdav.get("auth"), list):  # from JSON, but webdav4 0.11 needs a tuple
             webdav["auth"] = tuple(webdav["auth"])
         files = fsspec.core.url_to_fs(url)[0]
         if PACKAGES.get(protocol) == "s3fs":
@@ -157,7 +157,7 @@ def seconds_of(info):
 def write_piece(file, data):
     """By default, paramiko awaits an answer to every 32 KiB, which gives about 1 MB/s.
 
-    If it never waits, it loses errors: findings/paramiko_drops_a_refused_write.sh. So the last byte
+    If it never waits, paramiko 5.1 ignores a refused write, even in close(). So the last byte
     waits, and that checks all earlier answers.
     """
     if not hasattr(file, "set_pipelined"):
@@ -228,7 +228,7 @@ class Helper:
     def _upload_frames(self, path, size, **options):
         """Writes the frames up to COMMIT to a file, closes it, and returns the number of bytes.
 
-        Uses no `with`, because of findings/s3fs_commits_half_a_file.sh.
+        Uses no `with`, because s3fs 2026.9 commits a short file if that ends by an exception.
         """
         part_bytes = min(max(size // 32, PART_BYTES_MIN), PART_BYTES_USUAL_MAX)
         part_bytes = max(part_bytes, size // PARTS_MAX + MIB) // MIB * MIB

@@ -96,7 +96,7 @@ def train_with_torchft(training):
     """With the settings of torchft's example for DDP. Each replica has a fixed part of the data.
 
     The manager's own all-reduce stands for torchft's wrapper, with which no replica would survive:
-    see findings/torchft_ddp_raises_in_the_survivor.sh.
+    in torchft 0.2, its hook raises an AssertionError after a failed all-reduce.
     """
     import torchft
     from torchft.checkpointing.pg_transport import PGTransport

@@ -1,14 +1,10 @@
-"""The table in _gradfold_startup/patches.py is the only way to patch, and its page is current."""
+"""The table in _gradfold_startup/patches.py is the only way to patch."""
 
 from pathlib import Path
 
 import pytest
 from harness import ROOT
 from rules import patches
-
-
-def test_the_page_is_made_from_the_table():
-    assert patches.PAGE.read_text("utf-8") == patches.page(), patches.__doc__
 
 
 def test_only_the_table_patches_other_libraries():

@@ -87,7 +87,7 @@ def test_a_sparse_gradient_is_made_dense_and_a_sparse_state_is_refused(client, n
 
 
 def test_a_layer_may_save_entries_that_it_does_not_load(client, name):
-    """As those of bitsandbytes do: see findings/four_bit_layers_refuse_their_state.sh."""
+    """As the 4-bit layers of bitsandbytes 0.51 do with the scales of their blocks."""
 
     class Packed(nn.Linear):
         def __init__(self, scale):

@@ -53,7 +53,7 @@ def _is_harmless(key: object) -> bool:
     """True for an attribute that a library changes in each batch, and that no later batch needs."""
     if key == "rope_deltas":  # Qwen-VL and its relatives keep these only for one generation
         return True
-    # GRPO adds hooks in each generation: see findings/grpo_piles_up_hooks.sh.
+    # The GRPO of TRL 1.21 adds hooks to the embeddings in each generation, and removes none.
     return isinstance(key, str) and key.startswith("_") and "_hook" in key
 
 

@@ -39,8 +39,8 @@ class TrainedWeights:
     def like(self) -> dict[str, torch.Tensor]:
         """Returns the `like` of the gradients.
 
-        The loop gives each sum the strides of its entry here, which a fused optimizer needs: see
-        findings/fused_optimizers_ignore_strides.sh.
+        The loop gives each sum the strides of its entry here, because a fused optimizer of
+        PyTorch 2.16 pairs elements in the order of their memory.
         """
         return {name: as_real(weight) for name, weight in self.by_name.items()}
 
