@@ -5,7 +5,8 @@
  *     gf_comm_options options = {.size = sizeof options, .address = "server:7433", .job = "train",
  *                                .name = "attempt-1", .rank = rank, .world_size = 4};
  *     gf_comm_init(&options, &comm, &error);
- *     gf_all_reduce(comm, values, values, count, GF_F32, GF_SUM, NULL, &collective, &error);
+ *     const gf_segment all = {GF_ALL_RANKS, GF_ALL_RANKS, count, values, values};
+ *     gf_exchange(comm, &all, 1, GF_F32, GF_SUM, NULL, &collective, &error);
  *     gf_collective_wait(collective, GF_NO_TIMEOUT, &error);
  *     gf_collective_free(collective);
  *     gf_comm_destroy(comm);
@@ -130,33 +131,6 @@ typedef struct gf_call {
     const char *shape;
 } gf_call;
 
-/* Each rank gets the sum or the mean of all ranks' `count` elements. */
-GF_API gf_code gf_all_reduce(gf_comm *comm, const void *send, void *recv, uint64_t count,
-                             gf_dtype dtype, gf_reduction reduction, const gf_call *call,
-                             gf_collective **collective, gf_error *error);
-
-/* send: world_size * count elements. Rank r gets the reduction of the r-th `count` elements. */
-GF_API gf_code gf_reduce_scatter(gf_comm *comm, const void *send, void *recv, uint64_t count,
-                                 gf_dtype dtype, gf_reduction reduction, const gf_call *call,
-                                 gf_collective **collective, gf_error *error);
-
-/* recv: world_size * bytes, which get the bytes of all ranks in their order. */
-GF_API gf_code gf_all_gather(gf_comm *comm, const void *send, void *recv, uint64_t bytes,
-                             const gf_call *call, gf_collective **collective, gf_error *error);
-
-/* All ranks get the bytes of the root. */
-GF_API gf_code gf_broadcast(gf_comm *comm, void *buffer, uint64_t bytes, uint32_t root,
-                            const gf_call *call, gf_collective **collective, gf_error *error);
-
-/* send and recv: world_size * bytes each, without overlap. Part j of rank i becomes part i of rank
- * j. */
-GF_API gf_code gf_all_to_all(gf_comm *comm, const void *send, void *recv, uint64_t bytes,
-                             const gf_call *call, gf_collective **collective, gf_error *error);
-
-/* Is complete when all ranks have submitted it. */
-GF_API gf_code gf_barrier(gf_comm *comm, const gf_call *call, gf_collective **collective,
-                          gf_error *error);
-
 /* Gradients that are quantized in each step. Ranks and servers keep their quantization errors, and
  * add them in the next step. A mean with a sudden large value drops these residuals. */
 typedef struct gf_bucket {
@@ -182,7 +156,7 @@ typedef struct gf_segment {
     void *recv;       /* is written if this rank is a target; NULL: it does not need the result */
 } gf_segment;
 
-/* The general form of all exact collectives, also for reduce, gather, scatter and uneven sizes.
+/* Any exact collective, such as an all-reduce or a gather. Without segments, it is a barrier.
  * segments: copied. dtype and reduction: 0 to move bytes. */
 GF_API gf_code gf_exchange(gf_comm *comm, const gf_segment *segments, size_t n, gf_dtype dtype,
                            gf_reduction reduction, const gf_call *call, gf_collective **collective,

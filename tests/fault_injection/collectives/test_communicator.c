@@ -172,26 +172,30 @@ static float sum_of(const struct generated *call, uint64_t i)
     return sum;
 }
 
+/* The kinds are all-reduce, reduce-scatter, all-gather, all-to-all, broadcast and barrier. */
 static gf_code submit_generated(gf_comm *comm, struct generated *call, gf_error *error)
 {
     const uint64_t count = call->count, bytes = count * sizeof(float);
+    const bool adds = call->kind <= 1;
     float *send = call->send, *recv = call->recv;
-    gf_collective **made = &call->collective;
-    switch (call->kind) {
-    case 0:
-        return gf_all_reduce(comm, send, recv, count, GF_F32, GF_SUM, NULL, made, error);
-    case 1:
-        return gf_reduce_scatter(comm, send, recv, count, GF_F32, GF_SUM, NULL, made, error);
-    case 2:
-        return gf_all_gather(comm, send, recv, bytes, NULL, made, error);
-    case 3:
-        return gf_all_to_all(comm, send, recv, bytes, NULL, made, error);
-    case 4:
-        memcpy(recv, send, bytes);
-        return gf_broadcast(comm, recv, bytes, call->root, NULL, made, error);
-    default:
-        return gf_barrier(comm, NULL, made, error);
+    gf_segment segments[RANKS * RANKS];
+    size_t n = 0;
+    if (call->kind == 0)
+        segments[n++] = (gf_segment){GF_ALL_RANKS, GF_ALL_RANKS, count, send, recv};
+    for (uint32_t rank = 0; rank < RANKS; rank++) {
+        if (call->kind == 1)
+            segments[n++] = (gf_segment){GF_ALL_RANKS, rank, count, send + rank * count, recv};
+        if (call->kind == 2)
+            segments[n++] = (gf_segment){rank, GF_ALL_RANKS, bytes, send, recv + rank * count};
+        for (uint32_t to = 0; call->kind == 3 && to < RANKS; to++)
+            segments[n++] = (gf_segment){rank, to, bytes, send + to * count, recv + rank * count};
     }
+    if (call->kind == 4) {
+        memcpy(recv, send, bytes);
+        segments[n++] = (gf_segment){call->root, GF_ALL_RANKS, bytes, recv, recv};
+    }
+    return gf_exchange(comm, segments, n, adds ? GF_F32 : 0, adds ? GF_SUM : 0, NULL,
+                       &call->collective, error);
 }
 
 /* Element i of `recv`, which has RANKS * count + 1 of them. */
@@ -352,8 +356,8 @@ static gf_code one_deviates(gf_comm *comm, const struct trial *trial, uint32_t r
     const bool deviates = rank == trial->seed;
     if (deviates && trial->collectives == 0)
         return GF_OK;
-    const gf_code code =
-        gf_all_reduce(comm, values, values, deviates ? 1 : 2, GF_F32, GF_SUM, NULL, &made, error);
+    const gf_segment all = {GF_ALL_RANKS, GF_ALL_RANKS, deviates ? 1 : 2, values, values};
+    const gf_code code = gf_exchange(comm, &all, 1, GF_F32, GF_SUM, NULL, &made, error);
     return complete(code, &made, error);
 }
 

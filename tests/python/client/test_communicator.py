@@ -1,4 +1,4 @@
-# Tests arithmetic.c, buckets.c, collectives.c, client/lib/quantize.c, _client/communicator.py.
+# Tests arithmetic.c, buckets.c, collectives.c, client/lib/quantize.c, distributed/_communicator.py.
 """Collectives of NumPy arrays. One thread submits for all ranks, since submitting never waits."""
 
 import contextlib
@@ -8,7 +8,7 @@ import pytest
 from harness import list_of
 
 import gradfold
-from gradfold._client.communicator import Communicator
+from gradfold.distributed._communicator import ALL_RANKS, Call, Communicator, Segment
 
 RANKS = range(3)
 
@@ -29,39 +29,30 @@ def wait_all(collectives):
         collective.wait()
 
 
-def test_uint16_is_moved_but_not_added(communicators):
-    counts = np.array([[300, 1000, rank] for rank in RANKS], np.uint16)
-    for reduce in (
-        lambda: communicators[0].all_reduce(counts[0]),
-        lambda: communicators[0].reduce_scatter(counts[1, :1], counts[0]),
-        lambda: communicators[0].all_reduce_quantized(counts[0], "bucket"),
-    ):
-        with pytest.raises(TypeError, match="cannot add uint16"):
-            reduce()
-    gathered = np.empty((len(RANKS), *counts.shape), np.uint16)
-    wait_all(communicators[rank].all_gather(gathered[rank], counts[rank]) for rank in RANKS)
-    assert (gathered == counts).all()
+def barrier(communicator):
+    return communicator.exchange_at([], None, None, Call("barrier"))
 
 
-def test_each_collective_gives_what_numpy_computes(communicators):
+def test_sums_and_moves_give_what_numpy_computes(communicators):
     inputs = np.random.default_rng(0).integers(-999, 999, (3, 3, 50_001)).astype(np.float32)
-    sums, roots = inputs.copy(), inputs.copy()
-    shards, gathered, exchanged = np.empty_like(inputs[0]), *np.empty((2, *inputs.shape), "f4")
-    wait_all(
-        collective
-        for rank, communicator in enumerate(communicators)
-        for collective in (
-            communicator.all_reduce(sums[rank]),
-            communicator.reduce_scatter(shards[rank], inputs[rank], "mean"),
-            communicator.all_gather(gathered[rank], inputs[rank, 0]),
-            communicator.all_to_all(exchanged[rank], inputs[rank]),
-            communicator.broadcast(roots[rank], root=2),
-            communicator.barrier(),
-        )
-    )
-    assert (sums == inputs.sum(axis=0)).all() and (shards == inputs.mean(axis=0)).all()
-    assert (gathered == inputs[:, 0]).all() and (exchanged == inputs.swapaxes(0, 1)).all()
-    assert (roots == inputs[2]).all()
+    shards, exchanged = np.empty_like(inputs[0]), np.empty_like(inputs)
+    length, in_flight = inputs.shape[2], []
+    for rank, communicator in enumerate(communicators):
+        parts = [part.ctypes.data for part in inputs[rank]]
+        scatter = [
+            Segment(ALL_RANKS, to, length, parts[to], shards[rank].ctypes.data) for to in RANKS
+        ]
+        to_all = [
+            Segment(source, to, 4 * length, parts[to], exchanged[rank, source].ctypes.data)
+            for source in RANKS
+            for to in RANKS
+        ]
+        in_flight += [
+            communicator.exchange_at(scatter, ("f32", "mean"), None, Call("reduce_scatter")),
+            communicator.exchange_at(to_all, None, None, Call("all_to_all")),
+        ]
+    wait_all(in_flight)
+    assert (shards == inputs.mean(axis=0)).all() and (exchanged == inputs.swapaxes(0, 1)).all()
 
 
 def by_the_rule(values, dtype):
@@ -85,35 +76,27 @@ def test_ranks_and_servers_quantize_and_carry_by_the_rule(communicators, dtype):
         expected = by_the_rule(server_residual, dtype)
         server_residual -= expected
         wait_all(
-            communicator.all_reduce_quantized(gradient, "bucket", dtype)
+            communicator.quantize_at(
+                gradient.ctypes.data, length, "f32", ("bucket", 0, dtype), None
+            )
             for communicator, gradient in zip(communicators, gradients)
         )
         assert (gradients == expected.astype(np.float32)).all()
 
 
 def test_a_wait_can_end_before_its_collective(communicators):
-    first = communicators[0].barrier()
+    first = barrier(communicators[0])
     with pytest.raises(gradfold.Pending):
         first.wait(0.01)
-    wait_all([first, *(communicator.barrier() for communicator in communicators[1:])])
+    wait_all([first, *(barrier(communicator) for communicator in communicators[1:])])
 
 
-def test_unfit_arrays_are_refused_and_break_nothing(communicators):
-    first = communicators[0]
-    with pytest.raises(ValueError, match="contiguous"):
-        first.all_reduce(np.ones((4, 4))[:, 0])
-    with pytest.raises(ValueError, match="cannot"):
-        first.all_gather(np.ones(5), np.ones(2))
-    whole = np.ones(6)
-    with pytest.raises(gradfold.InvalidArgument, match="overlap"):
-        communicators[1].all_gather(whole, whole[:2])
-    with pytest.raises(gradfold.InvalidArgument, match="overlap"):
-        first.reduce_scatter(whole[1:3], whole)
-    with pytest.raises(gradfold.InvalidArgument, match="overlap"):
-        first.all_to_all(whole[:3], whole[2:5])
+def test_a_refused_collective_breaks_nothing(communicators):
+    counts = np.ones(2, np.int32)
+    segment = Segment(ALL_RANKS, ALL_RANKS, 2, counts.ctypes.data, counts.ctypes.data)
     with pytest.raises(gradfold.InvalidArgument):
-        first.all_reduce(np.ones(2, np.int32), "mean")
-    wait_all(communicator.barrier() for communicator in communicators)
+        communicators[0].exchange_at([segment], ("i32", "mean"), None, Call("mean"))
+    wait_all(barrier(communicator) for communicator in communicators)
 
 
 def test_what_only_the_backend_needs_is_private():

@@ -13,12 +13,17 @@ import pytest
 from server import SCALE
 
 import gradfold
-from gradfold._client.communicator import Communicator, Rank
+from gradfold.distributed._communicator import ALL_RANKS, Call, Communicator, Rank, Segment
 
 BIG = 1 << 18  # elements; smaller sums do not lie in a segment
 SECONDS = 30 * SCALE
 NO_ACCESS = -signal.SIGSEGV
 FORKING = multiprocessing.get_context("fork")
+
+
+def all_reduce(communicator, array):
+    segment = Segment(ALL_RANKS, ALL_RANKS, array.size, array.ctypes.data, array.ctypes.data)
+    return communicator.exchange_at([segment], ("f32", "sum"), array, Call("all_reduce"))
 
 
 class Child:
@@ -144,7 +149,7 @@ def test_a_child_has_no_shared_memory_of_a_communicator(address, name):
         ]
         for _ in range(2):  # the ranks continue after the fork
             arrays = np.ones((3, 4 * BIG), np.float32)
-            for collective in [c.all_reduce(array) for c, array in zip(communicators, arrays)]:
+            for collective in [all_reduce(c, array) for c, array in zip(communicators, arrays)]:
                 collective.wait()
             assert (arrays == 3).all() and shared_mappings()
             assert Child(lambda: not shared_mappings()).status() == 0

@@ -14,7 +14,7 @@ from proxy import Proxy
 from server import wait_until
 
 import gradfold
-from gradfold._client.communicator import Communicator
+from gradfold.distributed._communicator import Communicator
 
 W = {"weight": np.arange(6, dtype=np.float32)}
 WAITING_FUNCTIONS = ("_run_signal_handlers", "wait_any")

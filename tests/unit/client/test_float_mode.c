@@ -142,8 +142,9 @@ static gf_code submit_mean(gf_comm *comm, unsigned rank, gf_dtype format, struct
 {
     float *values = arrays->values[rank];
     const gf_bucket bucket = {"bucket", 0, format};
+    const gf_segment all = {GF_ALL_RANKS, GF_ALL_RANKS, COUNT, values, values};
     if (format == GF_F32)
-        return gf_all_reduce(comm, values, values, COUNT, GF_F32, GF_MEAN, NULL, collective, NULL);
+        return gf_exchange(comm, &all, 1, GF_F32, GF_MEAN, NULL, collective, NULL);
     return gf_all_reduce_quantized(comm, values, COUNT, GF_F32, &bucket, NULL, collective, NULL);
 }
 

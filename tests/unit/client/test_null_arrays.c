@@ -155,15 +155,14 @@ static void a_collective_needs_its_data_but_may_drop_its_result(void **state)
     assert_refused(gf_comm_init(&options, &comm, NULL));
     options.n_servers = 0;
     assert_int_equal(gf_comm_init(&options, &comm, NULL), GF_OK);
-    assert_refused(gf_all_reduce(comm, NULL, &weight, 1, GF_F32, GF_SUM, NULL, &made, NULL));
-    assert_refused(gf_reduce_scatter(comm, NULL, &weight, 1, GF_F32, GF_SUM, NULL, &made, NULL));
-    assert_refused(gf_all_gather(comm, NULL, &weight, sizeof weight, NULL, &made, NULL));
-    assert_refused(gf_all_to_all(comm, NULL, &weight, sizeof weight, NULL, &made, NULL));
-    assert_refused(gf_broadcast(comm, NULL, sizeof weight, 0, NULL, &made, NULL));
+    const gf_segment sum = {GF_ALL_RANKS, GF_ALL_RANKS, 1, NULL, &weight};
+    const gf_segment move = {0, GF_ALL_RANKS, sizeof weight, NULL, &weight};
+    const gf_segment dropped = {GF_ALL_RANKS, GF_ALL_RANKS, 1, &weight, NULL};
+    assert_refused(gf_exchange(comm, &sum, 1, GF_F32, GF_SUM, NULL, &made, NULL));
+    assert_refused(gf_exchange(comm, &move, 1, 0, 0, NULL, &made, NULL));
     assert_refused(gf_exchange(comm, NULL, 1, GF_F32, GF_SUM, NULL, &made, NULL));
     gf_comm_missing(comm, NULL, 10);
-    assert_int_equal(gf_all_reduce(comm, &weight, NULL, 1, GF_F32, GF_SUM, NULL, &made, NULL),
-                     GF_OK);
+    assert_int_equal(gf_exchange(comm, &dropped, 1, GF_F32, GF_SUM, NULL, &made, NULL), GF_OK);
     assert_int_equal(gf_collective_wait(made, GF_NO_TIMEOUT, NULL), GF_OK);
     gf_collective_free(made);
     gf_comm_destroy(comm);

@@ -14,10 +14,10 @@ from typing import NamedTuple
 import torch
 import xxhash
 
-from gradfold._client.communicator import ALL_RANKS, Reduction
 from gradfold._torch_utils import streams
 from gradfold._torch_utils.memory import memory_of
 from gradfold.distributed import _arithmetic, _shapes
+from gradfold.distributed._communicator import ALL_RANKS, Reduction
 from gradfold.distributed._compression import Bucket
 from gradfold.distributed._group import Group
 from gradfold.distributed._pieces import Finish, Part, transfer

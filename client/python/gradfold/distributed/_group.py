@@ -14,7 +14,10 @@ from collections.abc import Callable, Iterator, Sequence
 import torch
 
 from gradfold import errors
-from gradfold._client.communicator import (
+from gradfold._torch_utils.streams import SharedBuffer
+from gradfold.distributed import _arithmetic
+from gradfold.distributed._bootstrap import PREFIX, Topology
+from gradfold.distributed._communicator import (
     Call,
     Collective,
     Communicator,
@@ -23,9 +26,6 @@ from gradfold._client.communicator import (
     Segment,
     ShardServer,
 )
-from gradfold._torch_utils.streams import SharedBuffer
-from gradfold.distributed import _arithmetic
-from gradfold.distributed._bootstrap import PREFIX, Topology
 from gradfold.distributed._compression import Bucket
 from gradfold.distributed._watchdog import CALL_SECONDS, TICK, Failure, Wait
 

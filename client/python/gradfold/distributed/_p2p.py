@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 import torch
 
-from gradfold._client.communicator import Segment
 from gradfold.distributed import _shapes
 from gradfold.distributed._collectives import flat_on_host, host_empty, write
+from gradfold.distributed._communicator import Segment
 from gradfold.distributed._group import Group
 from gradfold.distributed._watchdog import Failure, Wait
 from gradfold.distributed._work import Work, WorkQueue

@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 import torch
 
-from gradfold._client.communicator import ALL_RANKS, Reduction, Segment
 from gradfold._torch_utils import streams
+from gradfold.distributed._communicator import ALL_RANKS, Reduction, Segment
 from gradfold.distributed._compression import Bucket
 from gradfold.distributed._group import Group, Pending
 

@@ -7,9 +7,7 @@ import os
 import threading
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any, Literal, NamedTuple
-
-from numpy.typing import NDArray
+from typing import Literal, NamedTuple
 
 from gradfold import errors
 from gradfold._client import environment, interrupt
@@ -134,15 +132,8 @@ class Collective:
 class Communicator:
     """Asynchronous collectives as in NCCL and MPI, with exact sums on gradfold servers.
 
-    All ranks submit the same collectives in the same order. Each method returns at once. Arrays
-    must be contiguous. A reduction takes the bfloat16 of ml_dtypes, but no uint16. The other
-    collectives only move bytes, and take any dtype. After a failure, all later collectives fail.
-
-    Example:
-        ```python
-        with Communicator("train", "attempt-1", rank, world_size=4) as comm:
-            comm.all_reduce(gradient, "mean").wait()
-        ```
+    All ranks submit the same collectives in the same order. Each method returns at once, and keeps
+    its `memory` alive until the collective is complete. After a failure, all later collectives fail.
 
     Args:
         job: The name of the job on the servers.
@@ -264,60 +255,6 @@ class Communicator:
             lib.gf_comm_missing(self._open_handle(), text, len(text))
         return to_str(text)
 
-    def all_reduce(self, array: NDArray[Any], reduction: Reduction = "sum") -> Collective:
-        """Replaces an array by the sum or the mean of all ranks. A mean needs floats."""
-        data = _pointer(array, is_written=True)
-        kind = CODES[_summed_dtype(array)], _reduction(reduction)
-        return self._submit(lib.gf_all_reduce, data, data, data, array.size, *kind)
-
-    def all_reduce_quantized(
-        self, array: NDArray[Any], bucket: str, dtype: str = "i8_block"
-    ) -> Collective:
-        """Replaces floats by the mean of all ranks, quantized with error feedback.
-
-        Args:
-            array: The gradients of one step.
-            bucket: A name that these gradients have in each step.
-            dtype: "bf16", "i8_block" or "i4_block".
-        """
-        data = _pointer(array, is_written=True)
-        return self.quantize_at(data, array.size, _summed_dtype(array), (bucket, 0, dtype), data)
-
-    def reduce_scatter(
-        self, output: NDArray[Any], array: NDArray[Any], reduction: Reduction = "sum"
-    ) -> Collective:
-        """Rank r gets the reduction of the r-th of `world_size` equal parts of `array`."""
-        _check_parts(array, output, self.world_size)
-        send, recv = _pointer(array), _pointer(output, is_written=True)
-        kind = CODES[_summed_dtype(array)], _reduction(reduction)
-        return self._submit(lib.gf_reduce_scatter, (send, recv), send, recv, output.size, *kind)
-
-    def all_gather(self, output: NDArray[Any], array: NDArray[Any]) -> Collective:
-        """`output` has `world_size` parts, and gets the arrays of all ranks in their order."""
-        _check_parts(output, array, self.world_size)
-        send, recv = _pointer(array), _pointer(output, is_written=True)
-        return self._submit(lib.gf_all_gather, (send, recv), send, recv, array.nbytes)
-
-    def broadcast(self, array: NDArray[Any], root: int = 0) -> Collective:
-        """Replaces an array by that of the rank `root`."""
-        data = _pointer(array, is_written=root != self.rank)
-        return self._submit(lib.gf_broadcast, data, data, array.nbytes, root)
-
-    def all_to_all(self, output: NDArray[Any], array: NDArray[Any]) -> Collective:
-        """Both have `world_size` equal parts. Part j of rank i becomes part i of rank j."""
-        _check_parts(output, array, 1)
-        if array.size % self.world_size:
-            raise ValueError(f"cannot divide {array.size} elements among {self.world_size} ranks")
-        send, recv = _pointer(array), _pointer(output, is_written=True)
-        part_bytes = array.nbytes // self.world_size
-        return self._submit(lib.gf_all_to_all, (send, recv), send, recv, part_bytes)
-
-    def barrier(self) -> Collective:
-        """Is complete when all ranks have made this call."""
-        return self._submit(lib.gf_barrier, None)
-
-    # -- For the backend of PyTorch. `memory` is kept alive until the collective is complete. ------
-
     def exchange_at(
         self,
         segments: Sequence[Segment],
@@ -380,27 +317,3 @@ def _destroy(handle: CData, process: int, _in_flight: object) -> None:
     if process == os.getpid():
         lib.gf_comm_abort(handle, b"the communicator was not closed")
         lib.gf_comm_destroy(handle)
-
-
-def _pointer(array: NDArray[Any], is_written: bool = False) -> CData:
-    if not array.flags.c_contiguous or array.dtype.hasobject:
-        raise ValueError("cannot use the array: it must be contiguous, and contain no objects")
-    return ffi.from_buffer(array.reshape(-1).view("u1"), require_writable=is_written)
-
-
-def _summed_dtype(array: NDArray[Any]) -> str:
-    return dtype_name(array.dtype, "cannot reduce the array")
-
-
-def _reduction(name: str) -> int:
-    if name not in _REDUCTIONS:
-        raise ValueError(f'cannot use the reduction {name!r}: choose "sum" or "mean"')
-    return int(_REDUCTIONS[name])
-
-
-def _check_parts(whole: NDArray[Any], part: NDArray[Any], count: int) -> None:
-    if whole.dtype != part.dtype or whole.size != count * part.size:
-        raise ValueError(
-            f"cannot use {whole.size} elements of {whole.dtype} as {count} x {part.size} of "
-            f"{part.dtype}"
-        )
