@@ -2,7 +2,7 @@
 
 #include <string.h>
 
-#include "base/fused.h"
+#include "fold/fused.h"
 #include "gradfold/gradfold.h"
 
 enum {

@@ -7,10 +7,10 @@
 #include <stdlib.h>
 #include <sys/param.h>
 
-#include "elastic/addresses.h"
-#include "elastic/checkpoints.h"
-#include "elastic/health_checks.h"
-#include "elastic/joining.h"
+#include "elastic/servers/addresses.h"
+#include "elastic/servers/checkpoints.h"
+#include "elastic/servers/health_checks.h"
+#include "elastic/servers/joining.h"
 #include "gradfold/witnessed.h"
 #include "link/clock.h"
 #include "link/report.h"

@@ -1,6 +1,6 @@
 /* gf_checkpoint_import(): begins a new run with a given state. Its first worker adds the settings. */
-#include "elastic/addresses.h"
-#include "elastic/joining.h"
+#include "elastic/servers/addresses.h"
+#include "elastic/servers/joining.h"
 #include "gradfold/witnessed.h"
 #include "link/report.h"
 

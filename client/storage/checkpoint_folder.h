@@ -2,7 +2,7 @@
  *
  *     FOLDER/JOB/step-STEP-RUN-TAG-BYTES.safetensors      a checkpoint; TAG is its group and a nonce
  *     FOLDER/JOB/last-STEP-RUN-TAG-BYTES.safetensors      one with which a program has ended the job
- *     FOLDER/JOB/.witness-STEP-RUN-TAG                    of a checkpoint: see elastic/witness.h
+ *     FOLDER/JOB/.witness-STEP-RUN-TAG                    of a checkpoint: see elastic/state/witness.h
  *     FOLDER/JOB/deleted-RUN, superseded-RUN              tombstones
  *     FOLDER/JOB/no-checkpoint-yet                        the marker of a job before its first file
  *     FOLDER/JOB/probe-NONCE                              exists only for a moment

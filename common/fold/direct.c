@@ -1,6 +1,6 @@
 #include "fold/direct.h"
 
-#include "base/fused.h"
+#include "fold/fused.h"
 #include "fold/kernels.h"
 
 /* Is the result a mean in which all contributions have one weight, as when all machines have

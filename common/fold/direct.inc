@@ -83,7 +83,7 @@ INLINE void store_floats(enum dtype dtype, unsigned char *out, floats x, vu *dec
 
 /* One addition is the exact sum, rounded once. Halving it is exact, unless the sum is so small that
  * the addition was exact. A second rounding from f32 to f16 does no harm, because 24 >= 2 * 11 + 2
- * (Figueroa). Pairs of f32 and of bf16 are in base/fused.h. */
+ * (Figueroa). Pairs of f32 and of bf16 are in fold/fused.h. */
 INLINE void pair_of_f16(const unsigned char *a, const unsigned char *b, bool is_mean,
                         unsigned char *out, vu *declined)
 {

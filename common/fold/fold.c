@@ -5,8 +5,8 @@
 #include <string.h>
 
 #include "base/checked.h"
-#include "base/fused.h"
 #include "fold/direct.h"
+#include "fold/fused.h"
 #include "fold/kernels.h"
 #include "fold/packed.h"
 #include "fold/policy.h"

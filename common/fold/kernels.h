@@ -63,7 +63,7 @@ struct low_counts {
 
 struct kernels {
     const char *name;
-    bool uses_fused; /* the kernels of base/fused.h get the first try */
+    bool uses_fused; /* the kernels of fold/fused.h get the first try */
 
     /* direct_read(). NULL: the policies compute all sums. */
     size_t (*direct)(const struct direct_sum *sum, size_t from, size_t end, unsigned char *out);

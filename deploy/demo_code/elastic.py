@@ -51,18 +51,7 @@ class Training:
         self.start_server()
 
     def start_server(self) -> None:
-        ports = self.directory / "ports"
-        ports.unlink(missing_ok=True)
-        self.server = self.cluster.start(
-            str(self.programs / "gradfoldd"),
-            f"--listen={self.address}",
-            "--admin=off",
-            "--unix=off",
-            f"--port-file={ports}",
-            f"--identity={self.directory}/identity",
-            f"--state-dir={self.directory}/state",
-        )
-        self.cluster.wait_until(ports.exists, SERVER)
+        self.server = self.cluster.start_server(self.programs, self.address, self.directory)
 
     def start(self, name: str) -> None:
         if name == SERVER:

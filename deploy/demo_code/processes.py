@@ -84,6 +84,22 @@ class Cluster:
         self.stack.callback(process.stop)
         return process
 
+    def start_server(self, programs: Path, address: str, directory: Path) -> Process:
+        """Returns when the server listens. A later one in the same directory has its jobs."""
+        ports = directory / "ports"
+        ports.unlink(missing_ok=True)
+        server = self.start(
+            str(programs / "gradfoldd"),
+            f"--listen={address}",
+            "--admin=off",
+            "--unix=off",
+            f"--port-file={ports}",
+            f"--identity={directory}/identity",
+            f"--state-dir={directory}/state",
+        )
+        self.wait_until(ports.exists, "the server")
+        return server
+
     def kill(self, process: Process) -> None:
         """Kills a process permanently. wait_until() does not treat that as a failure."""
         process.stop(signal.SIGKILL)

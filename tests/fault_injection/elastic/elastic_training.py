@@ -15,7 +15,7 @@ import time
 import numpy as np
 import rounding_oracle
 
-# As in client/elastic/layout.c
+# As in client/elastic/job/layout.c
 BLOCK_ELEMENTS = 1024
 SLICE_ELEMENTS_MIN = 4 * BLOCK_ELEMENTS
 

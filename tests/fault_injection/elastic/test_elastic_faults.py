@@ -59,7 +59,7 @@ ROUTINE = re.compile(
 # After lost disks, these lines tell that only a user can help.
 NEEDS_USER = re.compile("waiting for the state|has a different training|two trainings have")
 STUCK_SECONDS = 12
-CHUNK_BYTES_MIN = 32 << 10  # as in client/elastic/layout.c
+CHUNK_BYTES_MIN = 32 << 10  # as in client/elastic/job/layout.c
 FORKS = ForkServer(["numpy", "gradfold"], {"OPENBLAS_NUM_THREADS": "1"})
 
 

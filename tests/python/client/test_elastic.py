@@ -1,5 +1,5 @@
-# Tests elastic/loop.c, elastic/step.c, open.c, means.c, uploads.c, layout.c, determinism.c,
-# user_state.c, checkpoints.c, recovery.c, elastic/finite.c, diagnostics.c, loop_job.c,
+# Tests elastic/loop.c, elastic/step/step.c, open.c, means.c, uploads.c, layout.c, determinism.c,
+# user_state.c, checkpoints.c, recovery.c, elastic/state/finite.c, diagnostics.c, loop_job.c,
 # _elastic/loop.py, state_trees.py, _elastic/log.py.
 """The elastic loop, one situation at a time. tests/fault_injection/elastic has random faults."""
 

@@ -1,4 +1,4 @@
-# Tests elastic/result.c, checkpoints.c.
+# Tests elastic/state/result.c, checkpoints.c.
 """leave(), checkpoints by time, and which means a server keeps."""
 
 import concurrent.futures

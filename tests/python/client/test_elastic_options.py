@@ -1,4 +1,4 @@
-# Tests elastic/metrics.c, elastic/result.c, _elastic/loop.py.
+# Tests elastic/step/metrics.c, elastic/state/result.c, _elastic/loop.py.
 """What the elastic loop has for programs like a Trainer: an end for all, sums, metrics and more."""
 
 import itertools

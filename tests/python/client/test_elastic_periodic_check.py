@@ -1,4 +1,4 @@
-# Tests elastic/comparison.c, fingerprints.c.
+# Tests elastic/state/comparison.c, fingerprints.c.
 """The periodic part of the determinism check, and options for programs with their own checks."""
 
 import collections

@@ -1,4 +1,4 @@
-# Tests elastic/witness.c, witness_text.c, recomputation.c, worker_arithmetic.c,
+# Tests elastic/state/witness.c, witness_text.c, recomputation.c, worker_arithmetic.c,
 # core/elastic/witnesses.c, _elastic/arithmetic.py, libraries.py.
 """A worker reproduces the witness of its checkpoint or ends, and a gross difference stops a job."""
 

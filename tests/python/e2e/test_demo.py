@@ -28,6 +28,7 @@ def test_killed_workers_in_c_end_with_the_weights_of_one_undisturbed_worker(tmp_
     # The demo must ignore the settings of the user.
     demo = run_demo(GRADFOLDD_LOCAL="token", TMPDIR=str(temporary))
     assert demo.returncode == 0 and demo.stdout.endswith("docs/elastic.md\n"), demo.stdout
+    assert re.match(r"(?s)Three workers.*?kill -9 the server.*?pull 1, 1, 1\n", demo.stdout)
     assert "delete the server's disk" in demo.stdout
     hashes = re.findall(r"weights (\w{16})", demo.stdout)
     assert hashes == 4 * hashes[:1] != []
@@ -48,8 +49,7 @@ def test_a_pretrained_model_learns_and_keeps_its_bits_after_the_loss_of_the_firs
     tmp_path_factory,
 ):
     temporary = tmp_path_factory.mktemp("t")
-    command = pasted("README.md", "deploy/demo --pretrained")
-    assert command == pasted("docs/trainer.md", "deploy/demo")
+    command = pasted("docs/trainer.md", "deploy/demo")
     demo = run_pretrained_demo(*command.split()[1:], TMPDIR=str(temporary))
     assert demo.returncode == 0, demo.stdout
     together = demo.stdout.split("Machines A and B")[1]

@@ -50,7 +50,7 @@ def prefix(tmp_path):
 
 
 def install_package(prefix):
-    """Makes the prefix a Python environment, with the files of the Debian package python3-gradfold.
+    """Makes the prefix a Python environment, with the files of the package.
 
     pip would compile for minutes. NumPy and pytest come from the environment of these tests."""
     venv.create(prefix, symlinks=True)
@@ -70,7 +70,6 @@ def test_the_examples_for_pytest_pass(prefix, tmp_path):
         "test_sum.py": pasted("docs/testing.md", "# test_sum.py", "python"),
         "test_crash.py": pasted("docs/testing.md", "# test_crash.py", "python"),
         "test_options.py": pasted("docs/testing.md", "# test_options.py", "python"),
-        "test_readme.py": pasted("README.md", "gradfold_server", "python"),
     }.items():
         (project / name).write_text(text)
     script = f"""
@@ -80,7 +79,7 @@ def test_the_examples_for_pytest_pass(prefix, tmp_path):
         '{prefix}/bin/python' -c 'import gradfold; print(gradfold.__file__)'"""
     library = next(prefix.rglob("libgradfold.so.0"))
     said = run(script, project, LD_LIBRARY_PATH=str(library.parent))
-    assert "1 passed" in said and "4 passed" in said and f"{prefix}/lib/python" in said, said
+    assert "1 passed" in said and "3 passed" in said and f"{prefix}/lib/python" in said, said
 
 
 def test_the_example_for_cmocka_passes_and_the_cmake_package_needs_no_server(prefix, tmp_path):

@@ -1,4 +1,4 @@
-# Tests _training/variation.py, elastic/recomputation.c.
+# Tests _training/variation.py, elastic/step/recomputation.c.
 """`Steps` measures what rounding explains, so other hardware is accepted and a fault is not."""
 
 import contextlib

@@ -1,5 +1,5 @@
-/* Tests elastic/step.c, recovery.c, failover.c, elastic/placement.c, path_times.c,
- * elastic/times.c, elastic/result.c, elastic/member.c, roster.c, server_choice.c. */
+/* Tests elastic/step/step.c, recovery.c, failover.c, elastic/servers/placement.c, path_times.c,
+ * elastic/job/times.c, elastic/state/result.c, elastic/member.c, roster.c, server_choice.c. */
 /* Plays simulated histories of elastic jobs. world.h describes the simulation. */
 #include <getopt.h>
 #include <inttypes.h>

@@ -21,7 +21,7 @@
 #include "core/elastic/elastic_job.h"
 #include "core/elastic/presence.h"
 #include "core/state.h"
-#include "elastic/loop_job.h"
+#include "elastic/job/loop_job.h"
 #include "world.h"
 
 enum {

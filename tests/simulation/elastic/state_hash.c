@@ -1,7 +1,7 @@
 #include "state_hash.h"
 
 #include "base/checked.h"
-#include "elastic/packed_state.h"
+#include "elastic/job/packed_state.h"
 
 uint64_t state_hash(const gf_state *state)
 {

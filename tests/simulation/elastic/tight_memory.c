@@ -1,6 +1,6 @@
 #include "tight_memory.h"
 
-#include "elastic/memory_estimate.h"
+#include "elastic/state/memory_estimate.h"
 
 enum {
     FIRST_TIGHT_SEED = 1000000

@@ -1,4 +1,4 @@
-/* Tests elastic/packed_state.c and elastic/state_difference.c with damaged checkpoints: any worker can
+/* Tests elastic/job/packed_state.c and elastic/job/state_difference.c with damaged checkpoints: any worker can
  * write any bytes. Each input has an allocation of its own size, for the sanitizers. */
 #include <setjmp.h>
 #include <stdarg.h>
@@ -8,8 +8,8 @@
 
 #include <cmocka.h>
 
-#include "elastic/packed_state.h"
-#include "elastic/state_difference.h"
+#include "elastic/job/packed_state.h"
+#include "elastic/job/state_difference.h"
 
 static struct packed_state original;
 

@@ -6,7 +6,7 @@
 
 enum {
     MICROBATCHES = 16,
-    /* How client/elastic/layout.c and packed_state.c divide a large model. */
+    /* How client/elastic/job/layout.c and packed_state.c divide a large model. */
     CHUNKS = 500,
     SLICES_IN_CHUNK = 32,
     SLICES = CHUNKS * SLICES_IN_CHUNK,

@@ -5,8 +5,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/fused.h"
 #include "cmocka_all.h"
+#include "fold/fused.h"
 #include "oracle.h"
 #include "trial.h"
 

@@ -5,9 +5,9 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "base/fused.h"
 #include "cmocka_all.h"
 #include "collectives/arithmetic.h"
+#include "fold/fused.h"
 #include "gradfold/gradfold.h"
 #include "oracle.h"
 #include "trial.h"

@@ -5,7 +5,7 @@
 
 #include "base/body_hash.h"
 #include "cmocka_all.h"
-#include "elastic/local_sum.h"
+#include "elastic/step/local_sum.h"
 #include "oracle.h"
 #include "values.h"
 

@@ -25,7 +25,7 @@ _CHARACTERS_MIN = 32
 _FORMAT = 1  # of both files
 _FILE = "secret"
 _HISTORY_FILE = "secrets.sha256"  # has a hash of each secret that was stored, and is never removed
-_SECRET_HASH_VARIABLE = "GRADFOLD_WORKER_SECRET_HASH"  # see client/elastic/folder.h
+_SECRET_HASH_VARIABLE = "GRADFOLD_WORKER_SECRET_HASH"  # see client/elastic/state/folder.h
 _JOINED_RUN_VARIABLE = "GRADFOLD_WORKER_JOINED_RUN"
 
 

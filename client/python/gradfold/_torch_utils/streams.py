@@ -52,10 +52,8 @@ def _new_buffer() -> torch.Tensor:
     """A copy with ordinary memory gives the same bytes, but makes its caller wait."""
     try:
         return torch.empty(BUFFER_BYTES, dtype=torch.uint8, device="cpu", pin_memory=True)
-    except RuntimeError as error:
-        if "out of memory" not in str(error):
-            raise
-    _warn_of_ordinary_memory()
+    except RuntimeError:  # a broken device fails again at the copy
+        _warn_of_ordinary_memory()
     return torch.empty(BUFFER_BYTES, dtype=torch.uint8, device="cpu")
 
 

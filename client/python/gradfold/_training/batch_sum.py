@@ -12,7 +12,7 @@ from gradfold._training.weights import Gradients
 
 Number = torch.Tensor | float
 # The loop averages a metric over micro-batches, so each pushes the sum and count of its batches.
-# elastic/metrics.c knows these signs, and plots the quotient.
+# elastic/step/metrics.c knows these signs, and plots the quotient.
 _SUM, _COUNT = "+", "#"
 
 

@@ -1,6 +1,6 @@
 """Varies a micro-batch as other kernels would, so that the loop can measure their effect.
 
-client/elastic/recomputation.h has the rule that uses this.
+client/elastic/step/recomputation.h has the rule that uses this.
 """
 
 import contextlib

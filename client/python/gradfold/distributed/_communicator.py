@@ -133,7 +133,7 @@ class Communicator:
     """Asynchronous collectives as in NCCL and MPI, with exact sums on gradfold servers.
 
     All ranks submit the same collectives in the same order. Each method returns at once, and keeps
-    its `memory` alive until the collective is complete. After a failure, all later collectives fail.
+    its `memory` alive until the collective is complete. After a failure, all later ones fail.
 
     Args:
         job: The name of the job on the servers.
