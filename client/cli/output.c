@@ -9,7 +9,7 @@
 
 #include "base/error.h"
 #include "base/utf8.h"
-#include "tls/advice.h"
+#include "gradfold/setting.h"
 
 /* One process runs one command. */
 static const char *current_command = NULL;
@@ -75,7 +75,7 @@ enum exit_status print_call(gf_code code, const gf_error *error, const char *job
         return STATUS_DONE;
     print_failure(STATUS_FAILED, "cannot %s '%s': %s: %s", verb, what, gf_code_name(code),
                   error->message[0] != '\0' ? error->message : gf_code_text(code));
-    const bool says_what_to_do = strstr(error->message, PROXY_LOGIN_ADVICE) != NULL;
+    const bool says_what_to_do = code == GF_CLIENT_UNREACHABLE && gf_setting_proxy_is_refused();
     for (size_t i = 0; !says_what_to_do && i < sizeof hints / sizeof *hints; i++) {
         if (hints[i].code != code || (hints[i].command != NULL && job == NULL))
             continue;

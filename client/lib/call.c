@@ -161,6 +161,7 @@ struct link_activity call_activity(gf_client *client, const struct link *link)
     activity.shares_memory = link->shared;
     activity.is_on_this_host = link->is_on_this_host;
     activity.is_refused = link->is_refused;
+    activity.lacks_tls = link->lacks_tls;
     activity.round_trip_ms = link->round_trip_ms;
     note_oldest_request(&activity, &link->open_pulls);
     note_oldest_request(&activity, &link->open_others);

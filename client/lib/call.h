@@ -44,6 +44,7 @@ struct link_activity {
     uint64_t connection;     /* changes with each new connection of the link */
     bool is_on_this_host;    /* the address is one of this host, which may be a tunnel */
     bool is_refused;         /* no program listens at the address */
+    bool lacks_tls;          /* the program there does not speak TLS */
     uint32_t round_trip_ms;  /* the shortest one of the last connection */
     uint64_t oldest_request; /* identifies the oldest request without an answer; 0: none */
     bool has_only_pulls;     /* all those requests are pulls, which may wait for other workers */

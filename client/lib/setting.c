@@ -1,6 +1,7 @@
 #include "gradfold/setting.h"
 
 #include "base/settings.h"
+#include "link/proxy_login.h"
 #include "link/report.h"
 
 gf_code gf_setting_parse(const char *variable, const char *source, const char *text,
@@ -13,4 +14,9 @@ gf_code gf_setting_parse(const char *variable, const char *source, const char *t
     *spelling = value.text;
     *number = value.number;
     return report_ok(error);
+}
+
+bool gf_setting_proxy_is_refused(void)
+{
+    return proxy_login_explain(NULL) != GF_OK;
 }

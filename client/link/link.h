@@ -116,6 +116,7 @@ struct link {
     uint64_t waiting_since_ms;
     uint64_t progress; /* grows whenever a request or an answer advances; heartbeats do not count */
     bool has_answered; /* the server has greeted this link, or another link to the same address */
+    bool lacks_tls;    /* at the last handshake, the server did not speak TLS */
     bool is_refused;   /* at the last attempt to connect, no program listened at the address */
     /* the server is stopping, and no new request is sent until this time; 0: it is not stopping */
     uint64_t hold_ms;

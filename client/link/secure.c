@@ -103,6 +103,7 @@ int secure_continue(struct link *link, bool *final, gf_error *error)
     struct error failure;
     int result = tls_handshake(&link->stream, &failure);
     *final = false;
+    link->lacks_tls = result == -EPROTONOSUPPORT;
     if (result == 0 || result == -EAGAIN)
         return result;
     const struct error *reason = trust_reason(link->trust);

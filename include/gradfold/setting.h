@@ -1,5 +1,5 @@
-/* gradfold: the library's parser of GRADFOLD_ variables, so that the Python package follows the same
- * rules. A training program does not need it. */
+/* gradfold: what the library knows of the environment's variables, so that the Python package and
+ * gradfoldctl follow the same rules. A training program does not need it. */
 #ifndef GRADFOLD_SETTING_H
 #define GRADFOLD_SETTING_H
 
@@ -16,6 +16,10 @@ extern "C" {
  * *number: the count or the bytes, or 1 for a switch that is on. */
 GF_API gf_code gf_setting_parse(const char *variable, const char *source, const char *text,
                                 const char **spelling, uint64_t *number, gf_error *error);
+
+/* The proxy of https_proxy has refused this process's last login. An unreachable server is then no
+ * sign that it is down. */
+GF_API bool gf_setting_proxy_is_refused(void);
 
 #ifdef __cplusplus
 }

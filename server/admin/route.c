@@ -77,14 +77,14 @@ static const char *header_of(const struct http_request *r, const char *name)
     return value == NULL ? "" : value;
 }
 
-/* The advice for a missing token is meant for programs. */
+/* The advice for a missing or malformed token, which has no id, is meant for programs. */
 static enum MHD_Result send_error_to_browser(const struct http_request *r, unsigned status,
                                              const char *message)
 {
     struct text text = {0};
     if (status == MHD_HTTP_UPGRADE_REQUIRED)
         text_add(&text, "Use https:// in the address.\n\n");
-    else if (strstr(message, "GRADFOLD_TOKEN") == NULL)
+    else if (status != MHD_HTTP_UNAUTHORIZED || r->admin->principal.id[0] != '\0')
         text_format(&text, "gradfoldd refuses the request: %.470s\n\n", message);
     if (status == MHD_HTTP_UNAUTHORIZED || status == MHD_HTTP_UPGRADE_REQUIRED)
         text_add(&text, TOKEN_FOR_BROWSER);

@@ -306,20 +306,26 @@ struct step_times {
     double microbatch_s, program_s, adding_s;
 };
 
-/* The message Claim of proto/gradfold.proto explains the fields. */
-struct claim_offer {
-    const char *job;
-    uint64_t step;
-    int want;
-    uint32_t wait_ms;
-    uint64_t planned_steps;
-    bool is_plan_estimate;
-    bool is_finish;
-    const char *name;
+/* The parts of a claim. The message Claim of proto/gradfold.proto explains their fields. */
+
+/* What the worker computes, and when it ends. */
+struct claim_progress {
     const struct assignment *assignments;
     size_t n_assignments;
     bool is_computing;
     uint32_t computing;
+    uint64_t planned_steps;
+    bool is_plan_estimate;
+    bool is_finish;
+    bool is_leaving;
+    bool wants_one_assignment;
+    bool wants_whole_step;
+};
+
+/* For the scheduler and the worker's presence. */
+struct claim_times {
+    uint32_t wait_ms;
+    uint32_t presence_ms;
     uint64_t microbatch_us;
     uint64_t load_us;
     uint64_t pace_us;
@@ -328,44 +334,70 @@ struct claim_offer {
     uint32_t quiet_ms;
     uint32_t sending_ms;
     uint32_t backlog_ms;
+    uint32_t long_path_ms;
+    uint32_t local_steps;
+};
+
+/* For core/elastic/placements.h. */
+struct claim_placement {
+    uint64_t placement;
+    bool is_placement_invalid;
+    uint32_t chunks;
+    uint64_t mean_bytes;
+    uint64_t cache_bytes;
+    bool has_spare_memory_bytes;
+    uint64_t spare_memory_bytes;
+};
+
+/* For core/elastic/saves.h. */
+struct claim_saves {
+    uint32_t save_ms;
+    bool can_write_file;
+    uint64_t file_step;
+    uint32_t file_age_s;
+    uint32_t write_ms;
+};
+
+/* For core/elastic/statistics.h. */
+struct claim_report {
     const uint64_t *phase_us; /* STEP_PHASES times, or NULL */
     uint64_t program_us;
     uint64_t adding_us;
     const struct scalar *metrics;
     size_t n_metrics;
     uint64_t metrics_step;
-    uint32_t local_steps;
+};
+
+/* For core/elastic/witnesses.h. */
+struct claim_checks {
+    uint64_t hardware;
+    uint64_t libraries;
+    bool is_dispute;
+    bool has_accepted_step;
+    uint64_t accepted_step;
+};
+
+/* Only core/requests/claim.c reads a whole claim. */
+struct claim_offer {
+    const char *job;
+    uint64_t step;
+    int want;
+    const char *name;
     struct state_report state;
     uint64_t lineage;
-    uint64_t placement;
-    bool is_placement_invalid;
-    uint32_t chunks;
     uint32_t checkpoint_every;
-    uint32_t save_ms;
-    bool can_write_file;
-    uint64_t file_step;
-    uint32_t file_age_s;
-    uint32_t write_ms;
-    bool is_leaving;
-    bool wants_one_assignment;
-    bool wants_whole_step;
-    uint32_t long_path_ms;
-    uint64_t mean_bytes;
-    uint64_t cache_bytes;
-    bool has_spare_memory_bytes;
-    uint64_t spare_memory_bytes;
-    uint32_t presence_ms;
     const uint32_t *servers;
     size_t n_servers;
     const struct server_path *paths;
     size_t n_paths;
     uint32_t exchange_ms;
     bool gives_witness;
-    uint64_t hardware;
-    uint64_t libraries;
-    bool is_dispute;
-    bool has_accepted_step;
-    uint64_t accepted_step;
+    struct claim_progress progress;
+    struct claim_times times;
+    struct claim_placement placing;
+    struct claim_saves saves;
+    struct claim_report report;
+    struct claim_checks checks;
 };
 
 /* The message HealthCheck of proto/gradfold.proto explains the fields. */

@@ -36,7 +36,7 @@ void placement_note_position(const struct worker *worker, uint64_t now_ms);
 
 /* Decides after a claim whether a new placement is needed. If so, returns true and sets *next. */
 bool placement_plan(const struct core *core, const struct worker *asker,
-                    const struct claim_offer *claim, struct coordination *next);
+                    const struct claim_placement *claim, struct coordination *next);
 
 /* Decides after a claim whether the workers should move to a successor. */
 void placement_plan_handover(const struct core *core, const struct worker *asker);

@@ -326,7 +326,7 @@ uint32_t saves_expected_ms(const struct worker *worker)
 }
 
 /* The server never sees the checkpoint folder, so it knows only what claims report. */
-static void note_folder(struct worker *worker, const struct claim_offer *claim, uint64_t now_ms)
+static void note_folder(struct worker *worker, const struct claim_saves *claim, uint64_t now_ms)
 {
     struct folder_report *files = &worker->elastic->files;
     worker->can_write_file = claim->can_write_file;
@@ -357,7 +357,7 @@ static uint64_t save_cost_ms(const struct worker *worker, uint32_t save_ms)
     return least(save_ms, most(before_ms, link_ms));
 }
 
-void saves_note_claim(struct worker *worker, const struct claim_offer *claim, uint64_t now_ms)
+void saves_note_claim(struct worker *worker, const struct claim_saves *claim, uint64_t now_ms)
 {
     struct save_timer *timer = &worker->elastic->timer;
     note_folder(worker, claim, now_ms);

@@ -66,4 +66,4 @@ void saves_make_due(struct elastic_job *elastic);
 uint32_t saves_expected_ms(const struct worker *worker);
 
 /* Takes from a claim what the timer needs. */
-void saves_note_claim(struct worker *worker, const struct claim_offer *claim, uint64_t now_ms);
+void saves_note_claim(struct worker *worker, const struct claim_saves *claim, uint64_t now_ms);

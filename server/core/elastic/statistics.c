@@ -60,7 +60,7 @@ static bool has_just_restarted(const struct elastic_job *elastic, uint64_t now_m
     return elastic->part->restored && now_ms < elastic->part->created_ms + RETURN_MS;
 }
 
-static void note_metrics(struct elastic_job *elastic, const struct claim_offer *claim,
+static void note_metrics(struct elastic_job *elastic, const struct claim_report *claim,
                          uint64_t now_ms)
 {
     struct elastic_statistics *statistics = &elastic->statistics;
@@ -81,7 +81,7 @@ static void note_metrics(struct elastic_job *elastic, const struct claim_offer *
     }
 }
 
-void statistics_note_claim(struct worker *worker, const struct claim_offer *claim, uint64_t now_ms)
+void statistics_note_claim(struct worker *worker, const struct claim_report *claim, uint64_t now_ms)
 {
     struct step_times *times = &worker->times;
     if (claim->n_metrics > 0)
@@ -101,7 +101,7 @@ void statistics_note_claim(struct worker *worker, const struct claim_offer *clai
         times->phase_s[i] += (seconds - times->phase_s[i]) / (double)times->steps;
         times->total_s += times->phase_s[i];
     }
-    average_if_known(&times->microbatch_s, claim->microbatch_us, times->steps);
+    average_if_known(&times->microbatch_s, worker->status.microbatch_us, times->steps);
     average_if_known(&times->program_s, claim->program_us, times->steps);
     average_if_known(&times->adding_s, claim->adding_us, times->steps);
 }

@@ -34,7 +34,8 @@ struct elastic_statistics {
     uint64_t excluding_client; /* the client_id of the worker that has reported `exclusions` */
 };
 
-void statistics_note_claim(struct worker *worker, const struct claim_offer *claim, uint64_t now_ms);
+void statistics_note_claim(struct worker *worker, const struct claim_report *claim,
+                           uint64_t now_ms);
 void statistics_note_assignment(const struct worker *worker, uint32_t microbatches);
 
 /* is_lost: the connection has closed without notice. */

@@ -64,11 +64,10 @@ static void note_trait(struct worker_trait *trait, uint64_t value, uint64_t step
     trait->value = value;
 }
 
-void witness_note_arithmetic(struct elastic_job *elastic, const struct claim_offer *claim)
+void witness_note_arithmetic(struct elastic_job *elastic, uint64_t step,
+                             const struct claim_checks *claim)
 {
-    const uint64_t step = most(claim->step, elastic_job_steps_done(elastic));
-    if (claim->want != WANT_WORK || claim->n_assignments == 0) /* such a claim precedes each push */
-        return;
+    step = most(step, elastic_job_steps_done(elastic));
     note_trait(&elastic->hardware, claim->hardware, step);
     note_trait(&elastic->libraries, claim->libraries, step);
 }
@@ -79,14 +78,15 @@ static uint64_t newest_saved_step(const struct elastic_job *elastic)
     return most(elastic->checkpoints.current.step, elastic->saved_step);
 }
 
-uint64_t dispute_after(const struct elastic_job *elastic, const struct claim_offer *claim)
+uint64_t dispute_after(const struct elastic_job *elastic, uint64_t step,
+                       const struct claim_checks *claim)
 {
     const uint64_t until = elastic->disputed_until;
     if (claim->is_dispute)
-        return most(claim->step, elastic_job_steps_done(elastic)) + STEPS_AFTER_DISPUTE;
+        return most(step, elastic_job_steps_done(elastic)) + STEPS_AFTER_DISPUTE;
     const bool is_accepted = claim->has_accepted_step && claim->accepted_step <= until &&
                              claim->accepted_step >= elastic->checkpoints.current.step;
-    return is_accepted || claim->step > until ? 0 : until;
+    return is_accepted || step > until ? 0 : until;
 }
 
 void dispute_describe(const struct elastic_job *elastic, struct error *why)

@@ -22,10 +22,12 @@ void witness_take(struct core *core, struct elastic_job *elastic, const struct s
 void witness_follow_commit(struct elastic_job *elastic);
 
 /* For a worker's claim. */
-void witness_note_arithmetic(struct elastic_job *elastic, const struct claim_offer *claim);
+void witness_note_arithmetic(struct elastic_job *elastic, uint64_t step,
+                             const struct claim_checks *claim);
 
 /* The value of elastic_job.disputed_until after this claim. */
-uint64_t dispute_after(const struct elastic_job *elastic, const struct claim_offer *claim);
+uint64_t dispute_after(const struct elastic_job *elastic, uint64_t step,
+                       const struct claim_checks *claim);
 
 /* Tells why the job has stopped, and how it can continue. */
 void dispute_describe(const struct elastic_job *elastic, struct error *why);

@@ -311,33 +311,34 @@ static void send_claim(struct elastic_sim *sim, int i)
         .name = "worker",
         .step = w->step,
         .lineage = w->lineage,
-        .placement = w->placement,
+        .placing.placement = w->placement,
         .want = (int)(computes ? WANT_NOTHING : w->want),
         .state = {.is_known = w->has_hash, .hash = w->step + 1},
-        .presence_ms = PRESENCE_MS,
+        .times.presence_ms = PRESENCE_MS,
         .checkpoint_every = sim->checkpoint_every,
-        .save_ms = w->has_unreported_save ? w->save_ms : 0,
-        .mean_bytes = sim->mean_bytes,
-        .cache_bytes = UINT32_MAX,
-        .wait_ms = sends ? 20 + w->known_push_ms / 4 : WAIT_MS,
-        .planned_steps = SIM_STEPS,
-        .assignments = assignments,
-        .is_computing = computes,
-        .computing = w->computing,
-        .microbatch_us = UINT64_C(1000) * w->known_microbatch_ms,
-        .push_ms = w->known_push_ms,
-        .busy_ms = computes ? left * w->known_microbatch_ms : UPDATE_MS,
-        .quiet_ms = computes ? w->known_microbatch_ms : UPDATE_MS,
-        .sending_ms = sends ? (uint32_t)(sim->rig.now_ms - w->sending_since_ms) + 1 : 0,
-        .backlog_ms = w->n_sends * w->known_push_ms / SIM_CHUNKS};
+        .saves.save_ms = w->has_unreported_save ? w->save_ms : 0,
+        .placing.mean_bytes = sim->mean_bytes,
+        .placing.cache_bytes = UINT32_MAX,
+        .times.wait_ms = sends ? 20 + w->known_push_ms / 4 : WAIT_MS,
+        .progress.planned_steps = SIM_STEPS,
+        .progress.assignments = assignments,
+        .progress.is_computing = computes,
+        .progress.computing = w->computing,
+        .times.microbatch_us = UINT64_C(1000) * w->known_microbatch_ms,
+        .times.push_ms = w->known_push_ms,
+        .times.busy_ms = computes ? left * w->known_microbatch_ms : UPDATE_MS,
+        .times.quiet_ms = computes ? w->known_microbatch_ms : UPDATE_MS,
+        .times.sending_ms = sends ? (uint32_t)(sim->rig.now_ms - w->sending_since_ms) + 1 : 0,
+        .times.backlog_ms = w->n_sends * w->known_push_ms / SIM_CHUNKS};
     for (const struct sim_send *s = w->sends; s < w->sends + w->n_sends; s++)
         if (s->step == w->step && s->assignment.microbatches > 0 && s->index == SIM_CHUNKS - 1)
-            assignments[claim.n_assignments++] = s->assignment;
+            assignments[claim.progress.n_assignments++] = s->assignment;
     if (computes)
-        assignments[claim.n_assignments++] = w->assignment;
-    if (claim.n_assignments > LIMIT_HELD_ASSIGNMENTS) { /* the server has dropped the oldest ones */
-        claim.assignments += claim.n_assignments - LIMIT_HELD_ASSIGNMENTS;
-        claim.n_assignments = LIMIT_HELD_ASSIGNMENTS;
+        assignments[claim.progress.n_assignments++] = w->assignment;
+    if (claim.progress.n_assignments >
+        LIMIT_HELD_ASSIGNMENTS) { /* the server has dropped the oldest ones */
+        claim.progress.assignments += claim.progress.n_assignments - LIMIT_HELD_ASSIGNMENTS;
+        claim.progress.n_assignments = LIMIT_HELD_ASSIGNMENTS;
     }
     w->has_unreported_save = false;
     w->claim_id = ++sim->rig.next_id;

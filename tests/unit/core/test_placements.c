@@ -36,10 +36,10 @@ static void claim_first_step(struct large_job *job, uint64_t lost_placement)
                                       .name = "worker",
                                       .want = WANT_STEP,
                                       .state = {.is_known = true, .hash = 1},
-                                      .placement = lost_placement,
-                                      .is_placement_invalid = lost_placement != 0,
-                                      .mean_bytes = job->model_bytes,
-                                      .chunks = CHUNKS};
+                                      .placing.placement = lost_placement,
+                                      .placing.is_placement_invalid = lost_placement != 0,
+                                      .placing.mean_bytes = job->model_bytes,
+                                      .placing.chunks = CHUNKS};
     rig_step(&job->rig, (struct event){.kind = EVENT_CLAIM,
                                        .peer = &job->rig.peers[0],
                                        .request_id = ++job->rig.next_id,
