@@ -160,7 +160,7 @@ def run_for(link):
         os._exit(1)
 
     threading.Thread(target=end_with_stand_in, daemon=True).start()
-    if worker_command.DIRECTORY in variables:
+    if "GRADFOLD_WORKER_REPORTS" in variables:
         worker_command.install()  # as the command's sitecustomize does
     script(*json.loads(variables["RUN"]))
 

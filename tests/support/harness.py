@@ -70,10 +70,11 @@ def checked_server(**options):
     """gradfold.testing.server() with the program of BUILD, and by default without state or shared
     memory. The server must end with status 0, and without a report of a sanitizer."""
     from gradfold import testing  # some users of this module cannot import the package
+    from gradfold._util import programs
 
     options = {"state_dir": "off", "unix": "off"} | options
     with contextlib.ExitStack() as at_end, contextlib.ExitStack() as stack:
-        with mock.patch.object(testing.programs, "find", return_value=f"{BUILD}/bin/gradfoldd"):
+        with mock.patch.object(programs, "find", return_value=f"{BUILD}/bin/gradfoldd"):
             started = stack.enter_context(testing.server(**options))
         at_end.callback(keep_port, started)
         yield started

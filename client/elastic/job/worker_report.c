@@ -1,9 +1,8 @@
 #include "elastic/job/worker_report.h"
 
-#include <fcntl.h>
-#include <limits.h>
 #include <stdio.h>
-#include <stdlib.h>
+#include <sys/socket.h>
+#include <sys/un.h>
 #include <unistd.h>
 
 #include "base/settings.h"
@@ -14,12 +13,17 @@ void worker_report_joined(void)
     const char *number = setting_text(SETTING_WORKER_NUMBER);
     if (directory == NULL || number == NULL)
         return;
-    char path[PATH_MAX];
-    const int length = snprintf(path, sizeof path, "%s/%s.joined", directory, number);
-    if (length < 0 || (size_t)length >= sizeof path)
-        return;
+    struct sockaddr_un address = {.sun_family = AF_UNIX};
+    char line[64];
+    const int path_bytes =
+        snprintf(address.sun_path, sizeof address.sun_path, "%s/socket", directory);
+    const int line_bytes = snprintf(line, sizeof line, "[\"%.20s\",\"joined\",null]\n", number);
+    const int fd = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
     /* Without the report, this worker still trains, and the command logs that it waits. */
-    const int fd = open(path, O_WRONLY | O_CREAT | O_CLOEXEC, 0600);
-    if (fd >= 0)
-        close(fd);
+    if (fd < 0)
+        return;
+    if ((size_t)path_bytes < sizeof address.sun_path &&
+        connect(fd, (const struct sockaddr *)&address, sizeof address) == 0)
+        (void)!send(fd, line, (size_t)line_bytes, MSG_NOSIGNAL);
+    close(fd);
 }

@@ -12,19 +12,18 @@ import shutil
 import signal
 import socket
 import subprocess
-import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from gradfold._util import addresses, env, programs
+from gradfold._util import addresses, env
+from gradfold._util.server_process import ServerProcess, read_addresses
 
 __all__ = ["Server", "server"]
 
 _START_SECONDS = 60
 _STOP_SECONDS = 15
 _POLL_SECONDS = 0.001
-_SOCKET_PATH_BYTES_MAX = 107
 _FREE_PORT = "127.0.0.1:0"
 _LOOPBACK_OF_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
@@ -125,13 +124,12 @@ class Server:
         self._share_ports(True)
         try:
             with open(self._directory / "log", "ab") as log:
-                self._process = subprocess.Popen(
-                    ["/bin/sh", "-c", _LAUNCH_SCRIPT, "sh", *self._command],
-                    stdin=subprocess.DEVNULL,
+                self._process = ServerProcess(
+                    self._options,
+                    _is_hidden,
+                    ["/bin/sh", "-c", _LAUNCH_SCRIPT, "sh"],
                     stdout=self._keeper_pipe,
                     stderr=log,
-                    env=self._environment,
-                    start_new_session=True,  # Ctrl-C in a debugger must not stop the server
                 )
             self._wait_until_ready()
         except BaseException:
@@ -162,16 +160,9 @@ class Server:
             raise RuntimeError(f"cannot start gradfoldd: {reason}. Its log:\n{self.log()}")
 
     def _read_addresses(self) -> None:
-        for_workers = []
-        for line in os.fsdecode(self._port_file.read_bytes()).splitlines():
-            kind, _, address = line.partition(" ")
-            if kind == "admin":
-                self.admin_address = _connectable(address)
-            elif kind == "unix":
-                for_workers.append(f"unix:{address}")
-            else:
-                for_workers.append(_connectable(address))
-        self.address = for_workers[0]
+        listen, admin, unix = read_addresses(self._port_file)
+        self.address = _connectable(listen[0]) if listen else unix or ""
+        self.admin_address = admin and _connectable(admin)
 
     def _reserve(self, address: str) -> str:
         """Binds a socket that does not listen, and returns the address with that socket's port.
@@ -205,8 +196,7 @@ class Server:
 
     def _open(self, options: Mapping[str, object], cleanup: contextlib.ExitStack) -> None:
         """Prepares the first start. `cleanup` gets the steps that undo this."""
-        program = programs.find("gradfoldd")
-        self._directory = _make_directory()
+        self._directory = addresses.directory_for_socket("gradfold-test-")
         try:
             self._start_keeper(cleanup)
         finally:  # the directory is removed while the keeper is still there
@@ -228,12 +218,9 @@ class Server:
             texts[name] = ",".join(self._reserve(address) for address in texts[name].split(","))
         self._identity = Path(texts["identity"])
         self._port_file = Path(texts["port-file"])
-        self._command = [program, *(f"--{name}={text}" for name, text in texts.items())]
+        self._options: dict[str, str | None] = {**texts}
         if "state-dir" not in texts:  # that state must survive only a kill
-            self._command.append("--no-sync")
-        self._environment = {
-            name: value for name, value in os.environ.items() if not _is_hidden(name)
-        }
+            self._options["no-sync"] = None
         cleanup.callback(self._stop)
 
     def _start_keeper(self, cleanup: contextlib.ExitStack) -> None:
@@ -319,15 +306,6 @@ def _option_text(value: object) -> str:
 def _connectable(address: str) -> str:
     host, port = addresses.split(address)
     return addresses.joined(_LOOPBACK_OF_WILDCARD.get(host, host), port)
-
-
-def _make_directory() -> Path:
-    """Falls back to /tmp if the path of a Unix socket in the usual place would be too long."""
-    directory = Path(tempfile.mkdtemp(prefix="gradfold-test-")).absolute()
-    if len(os.fsencode(directory / "socket")) <= _SOCKET_PATH_BYTES_MAX:
-        return directory
-    directory.rmdir()
-    return Path(tempfile.mkdtemp(prefix="gradfold-test-", dir="/tmp"))
 
 
 def _release_in_child() -> None:

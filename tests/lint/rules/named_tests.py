@@ -3,7 +3,7 @@
     python3 tests/lint/rules/named_tests.py FILE...
 
 A test names the files that it tests in a comment that begins with "Tests". Each name is as much of
-the path as tells the file from all others, such as `elastic/step/step.c`. A C file called test_NAME.c
+the path as tells the file from all others, such as `step/step.c`. A C file called test_NAME.c
 without such a comment tests NAME.c.
 """
 

@@ -14,7 +14,7 @@ from server import SCALE, wait_until
 from test_elastic import Worker, bits, expected, gradient, update
 
 import gradfold
-from _gradfold_startup import worker_command
+from _gradfold_startup import report, worker_command
 
 NEVER = 10**6  # as checkpoint_every, and as a number of steps
 
@@ -52,8 +52,9 @@ def test_a_worker_that_leaves_saves_although_another_stays(client, name, steps_o
 
 
 def test_a_sigterm_in_the_last_step_of_an_epoch_ends_the_next(client, name, monkeypatch, tmp_path):
-    monkeypatch.setenv(worker_command.DIRECTORY, str(tmp_path))
-    monkeypatch.setenv(worker_command.NUMBER, "0")
+    monkeypatch.setenv(report.DIRECTORY, str(tmp_path))
+    monkeypatch.setenv(report.NUMBER, "0")
+    monkeypatch.setattr(worker_command, "report_loop", lambda: None)
     monkeypatch.setattr(worker_command, "_signalled", set())
     worker = Worker(client, name)
     for step in worker.each_step(6):

@@ -1,5 +1,5 @@
-# Tests elastic/servers/addresses.c, server_list.c, failover.c, elastic/servers/placement.c, health_checks.c,
-# joining.c.
+# Tests elastic/servers/addresses.c, server_list.c, failover.c, elastic/servers/placement.c,
+# health_checks.c, joining.c.
 """An elastic job on a list of servers. tests/simulation/elastic has random histories."""
 
 import concurrent.futures

@@ -1,3 +1,4 @@
+# Tests _cli/processes.py, channel.py, report.py, server_process.py.
 # Tests _cli/worker.py, worker_command.py, worker_server.py, leftovers.py, job_directory.py,
 # _cli/__init__.py, arguments.py, _cli/errors.py, seeds.py, loaders.py, sitecustomize.py,
 # _util/env.py, worker_report.c, job_options.py.
@@ -27,9 +28,10 @@ from server import wait_until
 
 import gradfold
 import gradfold.testing
-from gradfold._cli import job_directory, worker, worker_server
+from gradfold._cli import job_directory, processes, supervisor, worker, worker_server
 from gradfold._cli.errors import CommandError
 from gradfold._cli.record import Record
+from gradfold._util import programs
 
 # Trains until the file of its first argument exists.
 PRETENDS = """
@@ -233,12 +235,12 @@ def test_a_job_continues_after_a_nan_with_the_option_of_the_command(start):
 
 
 def test_a_script_that_joins_no_job_is_named(monkeypatch, running, caplog):
-    monkeypatch.setattr(worker, "_JOINING_SECONDS", 0)
+    monkeypatch.setattr(supervisor, "JOINING_SECONDS", 0)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     monkeypatch.setenv("GRADFOLD_SERVER", running.unix)
     command = [sys.executable, "-c", "pass"]
     with contextlib.closing(worker.Presence("none", running.unix, None)) as presence:
-        assert worker._run_workers("none", command, presence, lambda _: None) == 1
+        assert processes.run("none", command, presence, lambda _: None) == 1
     assert "has not joined the job yet" in caplog.text
 
 
@@ -259,8 +261,7 @@ while not os.path.exists(sys.argv[1]):
 def test_a_worker_that_hangs_after_the_end_of_the_job_is_named(
     monkeypatch, running, caplog, tmp_path
 ):
-    monkeypatch.setattr(worker, "_RESULT_POLL_SECONDS", 0.05)
-    monkeypatch.setattr(worker, "_FOLLOWING_SECONDS", 0)
+    monkeypatch.setattr(supervisor, "FOLLOWING_SECONDS", 0)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     monkeypatch.setenv("GRADFOLD_SERVER", running.unix)
 
@@ -270,7 +271,7 @@ def test_a_worker_that_hangs_after_the_end_of_the_job_is_named(
 
     command = ["timeout", "120", sys.executable, "-c", HANGS, str(tmp_path / "go")]
     with contextlib.closing(worker.Presence("hangs", running.unix, None)) as presence:
-        worker._run_workers("hangs", command, presence, release_after_warning)
+        processes.run("hangs", command, presence, release_after_warning)
     assert caplog.text.count("is still in its training loop") == 1
 
 
@@ -528,17 +529,17 @@ class ThreeGpus:
     def run(self, script, check=lambda running: None):
         command = ["timeout", str(network.SECONDS), "sh", "-c", AWAIT + script]
         with contextlib.closing(worker.Presence(self.job, self._server, None)) as presence:
-            return worker._run_workers(self.job, command, presence, check)
+            return processes.run(self.job, command, presence, check)
 
 
 @pytest.fixture
 def three_gpus(monkeypatch, tmp_path, caplog):
-    caplog.set_level("INFO", worker.__name__)
+    caplog.set_level("INFO", processes.__name__)
     for name, value in network.environment(tmp_path).items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2")
-    monkeypatch.setattr(worker.gpus, "_ask_pytorch", lambda: (False, 3))
-    monkeypatch.setattr(worker, "_POLL_SECONDS", 0.02)
+    monkeypatch.setattr(processes.gpus, "_ask_pytorch", lambda: (False, 3))
+    monkeypatch.setattr(processes, "_CHECK_SECONDS", 0.02)
     monkeypatch.chdir(tmp_path)
     with gradfold.testing.server() as server:
         monkeypatch.setenv("GRADFOLD_SERVER", server.address)
@@ -603,7 +604,7 @@ def test_no_other_worker_starts_if_the_first_ends_before_its_loop(three_gpus, ca
 def test_no_other_worker_starts_after_a_signal(three_gpus, tmp_path, caplog):
     def interrupt(_):
         if (tmp_path / "preparing").exists():
-            raise KeyboardInterrupt
+            signal.raise_signal(signal.SIGINT)
 
     with pytest.raises(KeyboardInterrupt):
         three_gpus.run("touch preparing; await never", interrupt)
@@ -626,20 +627,21 @@ from pathlib import Path
 from _gradfold_startup import worker_command
 
 me = os.environ["CUDA_VISIBLE_DEVICES"]
-reports = Path(os.environ[worker_command.DIRECTORY])
 
 def await_files(pattern, count):
-    while len(list(reports.glob(pattern))) < count:
+    while len(list(Path().glob(pattern))) < count:
         time.sleep(0.02)
 
 subprocess.Popen(["tail", "-f", os.path.abspath(__file__)], stdout=subprocess.DEVNULL)
 worker_command.report_begin("c-digits")
 worker_command.note_reporter(me == sys.argv[1])
 worker_command.report_finish()
+Path(f"{me}.finished").touch()
 await_files("*.finished", 3)
 if me == sys.argv[1]:
     await_files("*.waits", 2)  # the reporter comes last
 try:
+    Path(f"{me}.waits").touch()
     turn = worker_command.wait_for_turn()
     with open("ran", "a") as file:
         print(me, turn.name, file=file)
@@ -722,9 +724,9 @@ def test_a_server_that_stops_before_the_command_connects_is_started_again(
         f'exec {BUILD}/bin/gradfoldd "$@"\n'
     )
     fake.chmod(0o700)
-    find = worker_server.programs.find
+    find = programs.find
     monkeypatch.setattr(
-        worker_server.programs, "find", lambda name: str(fake) if name == fake.name else find(name)
+        programs, "find", lambda name: str(fake) if name == fake.name else find(name)
     )
     directory = job_directory.JobDirectory(tmp_path / "job", tmp_path / "job")
     with pytest.raises(CommandError, match=error) if error else contextlib.nullcontext():

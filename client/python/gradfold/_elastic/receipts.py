@@ -19,10 +19,10 @@ import json
 import os
 import time
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
-from _gradfold_startup import worker_command
+from _gradfold_startup import report
 from gradfold import errors
 from gradfold._client.client import Client
 from gradfold._client.job import Node, Part
@@ -35,7 +35,6 @@ _CALL_SECONDS = 3.0
 # A script may have stopped its own server, and a client tries again until its timeout.
 _LOCAL_BEGINNINGS, _LOCAL_CONNECT_SECONDS = ("127.", "[::1]", "localhost", "unix:"), 0.3
 _STORING_SECONDS = 3.0  # after this time, an exit tries no further server
-_REPORT = "receipt"  # begins the names of a worker's files for `gradfold worker`
 
 
 @dataclasses.dataclass(frozen=True)
@@ -118,22 +117,21 @@ def _store_pending() -> None:
 
 def prepare(receipt: Receipt, connect: Connect) -> None:
     """Stores the receipt later, if the program succeeds."""
-    text = json.dumps(dataclasses.asdict(receipt))
-    if worker_command.report_text(f"{_REPORT}.{receipt.result.run}", text):
+    if report.has_command():
+        report.notify(report.Kind.RECEIPT, json.dumps(dataclasses.asdict(receipt)))
         return
     if not _pending:
         exit_status.call_at_success(_store_pending)
     _pending.append((os.getpid(), receipt, connect))
 
 
-def store_of_worker(reports: str, number: int) -> None:
-    """Is called by `gradfold worker` for a worker that has succeeded."""
-    receipts: list[tuple[Receipt, Connect]] = []
-    for text in worker_command.reported_texts(reports, number, _REPORT):
-        with contextlib.suppress(ValueError):  # a process was killed while it wrote
-            fields = json.loads(text)
-            receipts.append((Receipt(Result(**fields.pop("result")), **fields), Client))
-    _store(receipts)
+def store_texts(texts: Iterable[str]) -> None:
+    """Is called by `gradfold worker` for a worker that has succeeded. A job's last one counts."""
+    by_run: dict[int, tuple[Receipt, Connect]] = {}
+    for fields in map(json.loads, texts):
+        result = Result(**fields.pop("result"))
+        by_run[result.run] = Receipt(result, **fields), Client
+    _store(list(by_run.values()))
 
 
 # -- Comparing -------------------------------------------------------------------------------------

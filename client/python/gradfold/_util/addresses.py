@@ -5,9 +5,11 @@ import fcntl
 import ipaddress
 import os
 import socket
+import tempfile
 from pathlib import Path
 from urllib.parse import urlsplit
 
+_SOCKET_PATH_BYTES_MAX = 107
 LOOPBACK = "127.0.0.1"
 _ANYWHERE_IPV4, _ANYWHERE_IPV6 = "192.0.2.1", "2001:db8::1"  # only to look up the default route
 _LOCAL_INTERFACES = ("lo", "docker", "br-", "virbr")
@@ -59,3 +61,12 @@ def towards(host: str) -> str | None:
             source: str = probe.getsockname()[0]
             return None if ipaddress.ip_address(source).is_loopback else source
     return None
+
+
+def directory_for_socket(prefix: str) -> Path:
+    """Makes a private directory, in /tmp if the path of its "socket" would else be too long."""
+    directory = Path(tempfile.mkdtemp(prefix=prefix)).absolute()
+    if len(os.fsencode(directory / "socket")) <= _SOCKET_PATH_BYTES_MAX:
+        return directory
+    directory.rmdir()
+    return Path(tempfile.mkdtemp(prefix=prefix, dir="/tmp"))

@@ -24,7 +24,8 @@ from typing import NamedTuple
 from gradfold import errors
 from gradfold._client import environment
 from gradfold._client.client import Client, narrow
-from gradfold._util import addresses, env, programs
+from gradfold._util import addresses, env
+from gradfold._util.server_process import ServerProcess, read_addresses
 
 _INTERFACES = "GLOO_SOCKET_IFNAME"
 _RUNNING, _LEFT = b"R", b"L"  # the states of a rank in server/private.h
@@ -69,21 +70,10 @@ class PrivateServers:
         hosts = _hosts() if needs_tcp else []
         port = _port() if needs_tcp else 0
         listen = ",".join(addresses.joined(host, port) for host in hosts)
-        process = subprocess.Popen(
-            [
-                programs.find("gradfoldd"),
-                "--private",
-                f"--listen={listen or 'off'}",
-                "--log-level=error",
-            ],
-            env={
-                name: value
-                for name, value in os.environ.items()
-                if name in _LIMITS or not name.startswith(("GRADFOLDD_", "NOTIFY_SOCKET"))
-            },
-            stdin=subprocess.DEVNULL,
+        process = ServerProcess(
+            {"private": None, "listen": listen or "off", "log-level": "error"},
+            lambda name: name not in _LIMITS and name.startswith(("GRADFOLDD_", "NOTIFY_SOCKET")),
             stdout=subprocess.PIPE,
-            start_new_session=True,  # torchrun kills the process group of a rank
         )
         assert process.stdout
         with process.stdout as output:
@@ -95,10 +85,9 @@ class PrivateServers:
         reaper.start()
         if needs_tcp:
             _reapers.append(reaper)
-        lines = Path(folder, "ports").read_text("utf-8").splitlines()
         return Offer(
             folder,
-            [line.removeprefix("listen ") for line in lines if line.startswith("listen ")],
+            read_addresses(Path(folder, "ports")).listen,
             narrow(Path(folder, "root.token").read_text("utf-8"), job=job, role="worker"),
         )
 
