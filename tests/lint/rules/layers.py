@@ -82,7 +82,7 @@ MAY_SEE = {
         "base/utf8.h",
         "proto/socket_owner.h",
     },
-    "client/collectives": {"collectives", "lib", "link", "proto", "base", "gradfold"},
+    "client/collectives": {"collectives", "lib", "link", "proto", "fold", "base", "gradfold"},
     "client/storage": {"storage", "base", "gradfold"},
     "client/lib": {"lib", "link", "proto", "access", "fold", "tls", "base", "gradfold"},
     "client/link": {"link", "proto", "access", "tls", "lossless", "base"},
