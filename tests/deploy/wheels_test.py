@@ -99,9 +99,9 @@ def unpacked(machine):
     return {path.name: path for path in paths}
 
 
-def start(*command):
+def start(*command, options=()):
     """A server that the command starts."""
-    server = Server(program=command[-1])
+    server = Server(*options, program=command[-1])
     server.command[:0] = command[:-1]
     return server
 
@@ -199,7 +199,8 @@ class Machines(unittest.TestCase):
         qemu = ("qemu-aarch64", "-L", WORK / "root-aarch64")
         with start(programs / "gradfoldd") as server:
             expected = sums(programs / "python", server)
-        with start(*qemu, files["gradfoldd"]) as server:
+        # qemu lacks NETLINK_SOCK_DIAG, with which the server finds the user of a client.
+        with start(*qemu, files["gradfoldd"], options=("--local", "open")) as server:
             self.assertEqual(sums(programs / "python", server), expected)
             jobs = run(
                 *qemu,
