@@ -220,11 +220,10 @@ def finish_training(host):
     return host.sh("docker logs training")
 
 
-def test_the_server_of_the_readme_accepts_its_token(new_host):
+def test_the_server_of_the_guide_accepts_its_token(new_host):
     host = new_host()
-    [line] = re.findall(
-        r"^export GRADFOLD_TOKEN=.*", host.sh(pasted("README.md", "docker run")), re.M
-    )
+    recipe = pasted("docs/deploy.md", "--name gradfoldd").replace("digits-1", "'*'")
+    [line] = re.findall(r"^export GRADFOLD_TOKEN=.*", host.sh(recipe), re.M)
     program = shlex.quote(pasted("README.md", "ten-lines", "python"))
     run_python = "docker run --rm --network host -e GRADFOLD_TOKEN --entrypoint python"
     assert host.sh(f"{line}\n{run_python} gradfold-worker -c {program}") == "[1. 1. 1.]"
