@@ -152,7 +152,7 @@ static bool is_coordinated_elsewhere(const struct elastic_job *elastic)
 static struct activity elastic_job_activity(const struct elastic_job *elastic, uint64_t now_ms,
                                             bool store_is_full)
 {
-    const struct part *part = job_shown_part(elastic->part->job);
+    const struct part *part = job_main_part(elastic->part->job);
     const struct round *open = round_open(part);
     const uint64_t pushed_ms = open->pushes > 0 ? open->traces->pushed_ms : open->opened_ms;
     if (elastic_job_is_finished(elastic))

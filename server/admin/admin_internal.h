@@ -154,9 +154,6 @@ struct MHD_Response *answer_response(struct long_answer *answer);
 
 struct death;
 
-/* The main part. But no other internal part, such as a receipt, hides an elastic job's checkpoint. */
-struct part *job_shown_part(const struct job *job);
-
 /* The part is the main part of an elastic job, so its "workers" are micro-batches. The job has no
  * struct elastic_job if it cannot resume. */
 bool part_shows_elastic_job(const struct part *part);

@@ -16,15 +16,9 @@ enum {
     SLOW_FACTOR = 2       /* a worker that needs so many times the usual time is marked */
 };
 
-struct part *job_shown_part(const struct job *job)
-{
-    struct part *main = job_main_part(job);
-    return main->internal && !main->is_elastic && job->elastic != NULL ? job->elastic->part : main;
-}
-
 bool part_shows_elastic_job(const struct part *part)
 {
-    return part->is_elastic && !part->deleted && part == job_shown_part(part->job);
+    return part->is_elastic && !part->deleted && part == job_main_part(part->job);
 }
 
 /* The node is checked, because a client can mark any node as the loss. */
@@ -40,6 +34,8 @@ bool elastic_read_loss(const struct round *closed, double *loss)
                               closed->results->nodes[i].contributions > 0;
         if (has_loss)
             memcpy(loss, closed->results->data + node->offset, sizeof *loss);
+        if (has_loss && closed->traces->loss_terms != 0)
+            *loss /= closed->traces->loss_terms;
         return has_loss;
     }
     return false;

@@ -163,7 +163,7 @@ static enum reserve reserve_of(const struct round *round)
 
 static bool has_history(const struct part *part)
 {
-    return !part->internal && part == job_shown_part(part->job);
+    return !part->internal && part == job_main_part(part->job);
 }
 
 void history_add_round(struct history *h, const struct round *round)
@@ -276,7 +276,7 @@ void history_review(struct history *h, uint64_t now_ms, bool is_last)
     for (const struct job *job = NULL; (job = core_next_job(h->store.core, job)) != NULL;) {
         struct job_history *known = history_store_job(&h->store, job->name);
         if (known != NULL)
-            review_job(h, known, job_shown_part(job), now_ms, is_last);
+            review_job(h, known, job_main_part(job), now_ms, is_last);
     }
     history_store_trim(&h->store);
 }
@@ -324,8 +324,8 @@ void history_open(struct history *h, const char *folder, uv_mutex_t *mutex)
     uv_mutex_lock(mutex);
     for (const struct job *job = NULL; (job = core_next_job(h->store.core, job)) != NULL;) {
         struct job_history *known = history_store_job(&h->store, job->name);
-        if (known != NULL && job_shown_part(job)->restored)
-            restore_job(h, known, job_shown_part(job));
+        if (known != NULL && job_main_part(job)->restored)
+            restore_job(h, known, job_main_part(job));
     }
     uv_mutex_unlock(mutex);
 }

@@ -124,7 +124,7 @@ static void write_part(struct text *out, const struct core *core, const struct p
         write_weights(out, part);
     if (part_is_share(part))
         write_spread(out, part);
-    if (!part->deleted && part->job->ended_ms == 0 && part == job_shown_part(part->job))
+    if (!part->deleted && part->job->ended_ms == 0 && part == job_main_part(part->job))
         write_waiting_parts(out, part->job);
     if (!part->restored)
         return;
@@ -294,7 +294,7 @@ static void stream_list(struct job_stream *s)
     while (s->next_name < s->names.length && s->answer.text.length < PIECE_BYTES) {
         const char *name = s->names.bytes + s->next_name;
         const struct job *job = core_find_job(s->admin->config.core, name);
-        const struct part *main = job == NULL ? NULL : job_shown_part(job);
+        const struct part *main = job == NULL ? NULL : job_main_part(job);
         s->next_name += strlen(name) + 1;
         for (const struct part *part = NULL;
              job != NULL && (part = job_next_part(job, part)) != NULL;) {
@@ -421,7 +421,7 @@ struct MHD_Response *job_response(const struct admin *admin, const char *name, c
     admin_lock(admin);
     const struct job *job = core_find_job(admin->config.core, name);
     if (job != NULL)
-        s->part = part == NULL ? job_shown_part(job) : job_find_part(job, part);
+        s->part = part == NULL ? job_main_part(job) : job_find_part(job, part);
     if (s->part != NULL)
         part_ref(s->part);
     admin_unlock(admin);

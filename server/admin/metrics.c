@@ -364,7 +364,7 @@ static void read_statistics(const struct elastic_job *elastic, uint64_t now_ms,
 static void read_elastic_job(const struct elastic_job *elastic, uint64_t now_ms,
                              struct job_figures *figures)
 {
-    const struct part *part = job_shown_part(elastic->part->job);
+    const struct part *part = job_main_part(elastic->part->job);
     const struct death *death = elastic_death(elastic);
     set_figure(figures, JOB_STEP, elastic_job_steps_done(elastic));
     if (elastic->planned_steps > 0)
@@ -385,7 +385,7 @@ static void read_figures(const struct core *core, const struct job *job,
                          const struct admin_numbers *numbers, struct job_figures *figures)
 {
     const uint64_t now_ms = numbers->now_ms;
-    const struct round *open = round_open(job_shown_part(job));
+    const struct round *open = round_open(job_main_part(job));
     const struct activity activity = activity_of(open->part, now_ms, numbers->state_full != 0);
     const bool is_elastic = part_shows_elastic_job(open->part);
     *figures = (struct job_figures){0};

@@ -161,6 +161,7 @@ struct push_offer {
     uint64_t checksum; /* XXH3-64 of the tensors */
     const struct contribution *contributions;
     size_t n_contributions;
+    uint32_t loss_terms; /* for monitoring, and not stored: see the message PartialSum */
     uint64_t body_bytes; /* size of the whole body, the skipped bytes included */
     uint64_t skip;       /* bytes omitted: they came on a connection that was lost */
     bool has_skip_hash;

@@ -74,6 +74,7 @@ struct traces {
     bool has_non_finite; /* a scalar is NaN or infinite */
     bool has_offers;     /* a push was offered, so `skips_norms` is decided */
     bool skips_norms;    /* the round has followed too soon on the last one with norms */
+    uint32_t loss_terms; /* the lowest that an elastic worker has offered; 0: none has */
     uint32_t n_workers;
     struct worker_trace {
         uint32_t worker;

@@ -183,6 +183,7 @@ static void decode_partial_sum(const Gradfold__V1__PartialSum *from, struct push
     to->first_mean = from->first_mean;
     to->sequence =
         partial_sum_sequence(from->microbatches, from->keeps_mean ? ALL_CHUNKS : from->chunk);
+    to->loss_terms = from->loss_terms;
     to->partial = (struct partial_sum){.weight = from->weight,
                                        .loss_weight = from->loss_weight,
                                        .high_components = from->high_components,

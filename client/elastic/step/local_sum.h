@@ -10,7 +10,8 @@
 struct assignment_weights {
     uint64_t all;
     uint64_t with_loss;
-    uint32_t skipped; /* micro-batches with the weight 0 */
+    uint32_t skipped;    /* micro-batches with the weight 0 */
+    uint32_t loss_terms; /* see gf_loop_args; 0: unknown */
 };
 
 enum {

@@ -87,6 +87,8 @@ static Gradfold__V1__PartialSum partial_sum_of(struct assignment assignment,
     SET(&partial, weight, (uint32_t)weights.all);
     SET(&partial, loss_weight, (uint32_t)weights.with_loss);
     SET(&partial, skipped, weights.skipped);
+    if (weights.loss_terms != 0)
+        SET(&partial, loss_terms, weights.loss_terms);
     return partial;
 }
 

@@ -121,6 +121,8 @@ static enum code make_probe(struct core *core, const struct event *event, struct
     job_use(core, event->peer, part->job);
     if (!offer->is_initial)
         traces_heard(part, event->peer, offer->worker, event->now_ms);
+    if (offer->loss_terms != 0)
+        traces_note_loss_terms(part, offer);
     event->peer->owes_goodbye |= offer->promises_goodbye;
     if (offer->has_round)
         round_make_way_for(core, part, offer->round);

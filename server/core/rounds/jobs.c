@@ -28,13 +28,19 @@ struct job *core_find_job(const struct core *core, const char *name)
     return NULL;
 }
 
+/* No other internal part, such as a receipt, hides the checkpoints of an elastic job. */
+static int obscurity(const struct part *part)
+{
+    return !part->internal ? 0 : part->is_elastic ? 1 : 2;
+}
+
 struct part *job_main_part(const struct job *job)
 {
     struct part *main = NULL;
     list_each (link, &job->parts) {
         struct part *part = list_entry(link, struct part, of_job);
-        if (main == NULL || part->internal < main->internal ||
-            (part->internal == main->internal && part->number <= main->number))
+        if (main == NULL || obscurity(part) < obscurity(main) ||
+            (obscurity(part) == obscurity(main) && part->number <= main->number))
             main = part;
     }
     return main;

@@ -158,6 +158,14 @@ void traces_heard(struct part *part, const struct peer *peer, uint32_t worker, u
     memcpy(part->pushers[i].host, peer->host, sizeof peer->host);
 }
 
+void traces_note_loss_terms(const struct part *part, const struct push_offer *offer)
+{
+    const struct round *open = round_open(part);
+    uint32_t *terms = &open->traces->loss_terms;
+    if (offer->round == open->number && (*terms == 0 || offer->loss_terms < *terms))
+        *terms = offer->loss_terms;
+}
+
 void traces_note_non_finite(struct job *job, const struct non_finite_numbers *last)
 {
     const uint64_t count = job->notes.non_finite.count;

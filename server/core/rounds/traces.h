@@ -16,6 +16,9 @@ uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t w
 /* The peer has offered a push as this worker: updates part.pushers. */
 void traces_heard(struct part *part, const struct peer *peer, uint32_t worker, uint64_t now_ms);
 
+/* An elastic worker has offered a push that tells how many terms the step's loss has at most. */
+void traces_note_loss_terms(const struct part *part, const struct push_offer *offer);
+
 /* The push is added to its round. Takes its scalars, unless there is no memory for them. */
 void traces_push(const struct round *round, struct push *push, uint64_t now_ms);
 

@@ -1,8 +1,10 @@
 # Tests batch_sum.py, gradfold/torch.py.
 """With fewer micro-batches than batches, Steps adds up the batches of each one itself."""
 
+import json
 import os
 import signal
+import urllib.request
 
 import pytest
 
@@ -153,3 +155,17 @@ def test_the_accumulation_must_be_that_of_the_job(accumulation):
     with pytest.raises(gradfold.AlreadyExists):
         new_steps("job", accumulation, microbatches=2)
     first.loop.close()
+
+
+@pytest.mark.parametrize("microbatches", [2, ACCUMULATION])
+def test_the_dashboard_has_the_loss_that_the_script_gets(address, name, microbatches):
+    steps, losses = new_steps(name, microbatches=microbatches), {}
+    for step in steps.until(epochs=EPOCHS):
+        for rows in steps.batches():
+            steps.backward(steps._model(rows))
+        steps.state["optimizer"].step()
+        steps.state["optimizer"].zero_grad()
+        losses[step] = steps.loss
+    with urllib.request.urlopen(f"http://{address}/v1/jobs/{name}/rounds") as answer:
+        shown = {entry["round"]: entry["loss"] for entry in json.load(answer)["rounds"]}
+    assert len(shown) == 6 and shown == pytest.approx(losses, rel=1e-4)

@@ -197,7 +197,7 @@ class Backend(compat.Backend):
             _open_backends.remove(self)
             self.begin_shutdown()
             self._queue.join()
-            if self.kind is GroupKind.DEFAULT:
+            if self.kind is GroupKind.DEFAULT and not (has_died or is_failing()):
                 self._end_job()
             if self.topology.servers and self._owns_servers:
                 self.topology.servers.close(has_died)
@@ -205,7 +205,7 @@ class Backend(compat.Backend):
     def _end_job(self) -> None:
         if not self.topology.servers:
             self._group.end_job()
-        if self.topology.me == 0 and chosen_compression() != "none" and not is_failing():
+        if self.topology.me == 0 and chosen_compression() != "none":
             if reason := why_nothing_is_compressed():
                 logger.warning("%s has had no effect: %s", env.COMPRESSION, reason)
 
