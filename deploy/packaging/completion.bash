@@ -22,7 +22,7 @@ _gradfold()
             [[ $wanted != ' JOB FILE' || $before != "$command" ]] || wanted=JOB
         fi
     fi
-    if [[ -z $words && $wanted =~ FILE|DIR|SCRIPT|ARGUMENT ]]; then
+    if [[ -z $words && $wanted =~ FILE|DIR ]]; then
         compopt -o filenames 2>/dev/null
         mapfile -t COMPREPLY < <(compgen -f -- "$current")
         return

@@ -28,7 +28,6 @@ def options_of_help(command):
 @pytest.mark.parametrize(
     "program, section, commands",
     [
-        ("gradfold", "1", ["worker", "join-command", "token"]),
         ("gradfoldctl", "1", COMMANDS),
         ("gradfoldd", "8", []),
     ],
@@ -99,7 +98,6 @@ class Completion(Case):
             self.assertIn(job, self.complete(command, "job"), command)
         self.assertIn(job, self.complete("export", "job"))
         self.assertEqual(self.complete("export", job, "sp"), ["spec.json"])
-        self.assertEqual(self.complete("worker", "sp", program="gradfold"), ["spec.json"])
         self.assertEqual(self.complete("token", ""), ["new", "show", "revoke", "init"])
         self.assertEqual(self.complete("token", "--from", "sp"), ["spec.json"])
 

@@ -1,6 +1,6 @@
 """The command `gradfold`, which starts elastic workers. gradfoldctl operates jobs and servers.
 
-The manual page, the reference and the completion of bash are made from the help.
+The reference is made from the help.
 """
 
 import logging
