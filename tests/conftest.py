@@ -1,5 +1,6 @@
 """Makes the tests and their subprocesses use the Python sources of this tree, and one C build."""
 
+import multiprocessing
 import os
 import resource
 import signal
@@ -24,6 +25,9 @@ def pytest_configure():
     sys.path.append(f"{BUILD}/python")  # has the entry points
     prepend("PYTHONPATH", f"{ROOT}/client/python", f"{BUILD}/python")
     prepend("PATH", f"{BUILD}/bin", os.path.dirname(sys.executable))
+    # A script's fork server has the script's imports. That of pytest would lack PyTorch, so each
+    # process of a DataLoader would import it. Tests of the other methods name them.
+    multiprocessing.set_start_method("fork", force=True)
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores Ctrl-C
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(MIN_OPEN_FILES, hard)), hard))

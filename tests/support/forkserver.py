@@ -5,6 +5,7 @@ That process never computes with PyTorch, because no fork is possible after a ba
 import multiprocessing
 import multiprocessing.forkserver
 import os
+import sys
 import threading
 
 import pytest
@@ -41,7 +42,9 @@ class ForkServer:
         with _patching, pytest.MonkeyPatch.context() as patch:
             for name, value in self._variables.items():
                 patch.setenv(name, value)
-            patch.setenv("PYTHONPATH", SUPPORT, prepend=os.pathsep)  # the preload ignores sys.path
+            patch.setenv("PYTHONPATH", SUPPORT, prepend=os.pathsep)
+            # The server imports its modules with the sys.path of this process.
+            patch.setattr(sys, "path", [*os.environ["PYTHONPATH"].split(os.pathsep), *sys.path])
             # multiprocessing has no option for a second server.
             connect = self._server.connect_to_new_process
             patch.setattr(multiprocessing.forkserver, "connect_to_new_process", connect)

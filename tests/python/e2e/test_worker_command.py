@@ -488,17 +488,20 @@ def test_a_port_in_use_is_named(start):
     assert re.search(f"cannot start the server: .*{address}", command.output())
 
 
-def test_seeds_are_equal_on_all_workers_but_not_in_a_pool_or_a_repetition(start, running, tmp_path):
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+def test_seeds_are_equal_on_all_workers_but_not_in_a_pool_or_a_repetition(
+    start, running, tmp_path, method
+):
     (tmp_path / "draws.py").write_text(
-        """
-import multiprocessing, random
+        f"""
+import multiprocessing, random, numpy
 
 def draw(name):
-    print(name, random.random(), hash("text"), flush=True)
+    print(name, numpy.random.rand() if name == "child" else random.random(), hash("text"), flush=True)
 
 if __name__ == "__main__":
     draw("script")
-    child = multiprocessing.get_context("spawn").Process(target=draw, args=["child"])
+    child = multiprocessing.get_context("{method}").Process(target=draw, args=["child"])
     child.start()
     child.join()
 """,

@@ -90,7 +90,8 @@ _pending: list[tuple[int, Receipt, Connect]] = []  # each with the id of its pro
 
 
 def _store(receipts: list[tuple[Receipt, Connect]]) -> None:
-    deadline, unreachable = time.monotonic() + _STORING_SECONDS, set()
+    deadline = time.monotonic() + _STORING_SECONDS
+    unreachable: set[str] = set()
     for receipt, connect in receipts:
         result, (name, lines) = receipt.result, receipt.name_and_lines()
         if result.directory:

@@ -38,7 +38,7 @@ def _children(value: object) -> dict[Key, object]:
     if issubclass(kind, torch.nn.Module):
         assert isinstance(value, torch.nn.Module)
         tensors = itertools.chain(value.named_parameters(), value.named_buffers())
-        return {**vars(value), **dict(tensors)}
+        return {name: child for name, child in [*vars(value).items(), *tensors]}
     if isinstance(value, (dict, list, tuple, collections.deque)):
         first = next(iter(value.values() if isinstance(value, dict) else value), None)
         if len(value) > (_TENSORS_MAX if isinstance(first, torch.Tensor) else data.SEARCHED_ITEMS):

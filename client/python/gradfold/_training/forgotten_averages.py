@@ -33,7 +33,7 @@ class _Array(NamedTuple):
     sample: Sample | None
 
 
-def _probes_of(model: torch.nn.Module) -> list[torch.Tensor]:
+def _probes_of(model: torch.nn.Module) -> list[torch.nn.Parameter]:
     """Chooses rare shapes, so that few arrays must be watched."""
     counts = collections.Counter(
         weight.shape for weight in filter(is_plain_tensor, model.parameters())
