@@ -497,7 +497,7 @@ def test_seeds_are_equal_on_all_workers_but_not_in_a_pool_or_a_repetition(
 import multiprocessing, random, numpy
 
 def draw(name):
-    print(name, numpy.random.rand() if name == "child" else random.random(), hash("text"), flush=True)
+    print(name, numpy.random.rand(), random.random(), hash("text"), flush=True)
 
 if __name__ == "__main__":
     draw("script")
@@ -512,7 +512,7 @@ if __name__ == "__main__":
     assert [command.status() for command in commands] == [1, 1]
     first, second = (re.findall(r"script \d.*", command.output()) for command in commands)
     assert first == second and len(set(first)) == 2
-    assert len(set(re.findall(r"child .*", commands[0].output() + commands[1].output()))) == 4
+    assert len(set(re.findall(r"child \S+", commands[0].output() + commands[1].output()))) == 4
 
 
 # -- The first worker prepares alone ---------------------------------------------------------------
