@@ -236,9 +236,7 @@ class KeysInMemory:
     """Keys end with the server, so both halves find none."""
 
     def before(self, client):
-        # This file also runs with the package of 0.16, in which these methods were public.
-        put = getattr(client, "_put", None) or client.put
-        read = getattr(client, "_read", None) or client.read
+        put, read = client._put, client._read
         assert client.create_job("keys", [], 1, durability="memory").created
         for key in ("kept", "deleted"):
             put("keys", key, key)

@@ -4,6 +4,7 @@
   before, after        the frames of both halves of cases.py: a request, its reply, and so on
   fields.json          the numbers of the fields that the release had in each message
   held.safetensors     after 0.18.0: the export of the case HeldWeights after the half "before"
+  shares/              after 0.18.0: the state directories 0 and 1 after spread_job.py's "before"
 
 A hello with the name of a case begins each connection.
 """
@@ -105,6 +106,15 @@ class Build:
     def run_cases(self, half, address, *arguments):
         cases = os.path.join(HERE, "cases.py")
         done = self.run([sys.executable, cases, half, "%s:%d" % address, *arguments])
+        assert done.returncode == 0, done.stderr
+
+    def run_spread_job(self, half, shares):
+        with (
+            self.serve_until_killed(os.path.join(shares, "0")) as first,
+            self.serve_until_killed(os.path.join(shares, "1")) as second,
+        ):
+            addresses = ",".join("%s:%d" % server.address for server in (first, second))
+            done = self.run([sys.executable, os.path.join(HERE, "spread_job.py"), half, addresses])
         assert done.returncode == 0, done.stderr
 
 

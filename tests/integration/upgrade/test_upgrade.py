@@ -30,7 +30,7 @@ def build():
 
 @pytest.fixture(scope="session")
 def own_recording(tmp_path_factory):
-    """What the next release will record of held weights, which no earlier release has."""
+    """What the next release will record of held weights and shares, which 0.18.0 lacks."""
     folder = tmp_path_factory.mktemp("recording")
     runpy.run_path(f"{HERE}/record")["record_server"](Build(BUILD), folder, "HeldWeights")
     path = folder / "own.tar.gz"
@@ -107,6 +107,16 @@ def test_each_export_of_weights_is_imported(build, own_recording, tmp_path):
             with gradfold.connect(address) as client:
                 assert not HeldWeights().create(client).created
                 HeldWeights().expect_version(client, 3)
+
+
+def test_each_spread_job_is_continued(build, own_recording):
+    for path in *RECORDINGS, own_recording:
+        if "HeldWeights" not in Recording(path).halves["before"]:
+            continue
+        with state_folder() as folder:
+            command = "tar", "-xzf", path, "-C", folder, "--no-same-owner", "shares"
+            subprocess.run(command, check=True)
+            build.run_spread_job("after", os.path.join(folder, "shares"))
 
 
 def contents(folder):
