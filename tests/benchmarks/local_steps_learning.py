@@ -6,7 +6,6 @@ enough, because the result does not depend on the workers.
 """
 
 import functools
-import inspect
 import math
 import sysconfig
 from pathlib import Path
@@ -342,9 +341,7 @@ class Training:
 
     def run_local(self, local_steps, replicas, rounding, make_local):
         """`make_local` is the class LocalSteps of the version that is measured."""
-        is_current = "rounding" in inspect.signature(make_local).parameters  # else 0.16.0
-        options = {"rounding": rounding} if is_current else {}
-        local = make_local(self._optimizer, self._scheduler, **options)
+        local = make_local(self._optimizer, self._scheduler, rounding=rounding)
         outer_steps = self._batches.split(local_steps)
         state = {"weights": self.weights, "local": local}
         state |= {"optimizer": self._optimizer, "scheduler": self._scheduler}
@@ -354,7 +351,7 @@ class Training:
             )
             for number in loop.steps(len(outer_steps)):
                 for index in loop.microbatches():
-                    with local.replica(index) if is_current else local.replica() as replica:
+                    with local.replica(index) as replica:
                         for batch in outer_steps[number]:
                             self._compute_gradients(batch.chunk(replicas)[index])
                             replica.step()

@@ -70,12 +70,6 @@ class Record:
         try:
             content = json.loads(path.read_text("utf-8"))
             stored_format.check(path, content.get("format", 1), _FORMAT)
-            if "others" in content and "id" not in content:
-                raise CommandError(
-                    f"cannot use '{path}': gradfold 0.16.0 has written it. Finish the job with "
-                    "that version. To begin a new training instead, save what you need with "
-                    "`gradfoldctl export`, and then run `gradfoldctl delete`"
-                )
             unknown = _pop_unknown(content, cls)
             unknown_of_others = {
                 int(other["id"], 16): _pop_unknown(other, OtherMember)
