@@ -44,20 +44,16 @@ def has_command() -> bool:
     return DIRECTORY in os.environ
 
 
-def send(directory: str, worker: str, kind: Kind, value: Value = None) -> socket.socket:
+def begin(kind: Kind, value: Value = None) -> socket.socket:
     """Returns the open connection. Raises OSError if the command has ended."""
+    line = f"{json.dumps([os.environ[NUMBER], kind, value])}\n"
     with contextlib.ExitStack() as on_failure:
         connection = on_failure.enter_context(socket.socket(socket.AF_UNIX))
         connection.settimeout(None)  # the script may have set a default
-        connection.connect(os.path.join(directory, SOCKET))
-        connection.sendall(f"{json.dumps([worker, kind, value])}\n".encode(), socket.MSG_NOSIGNAL)
+        connection.connect(os.path.join(os.environ[DIRECTORY], SOCKET))
+        connection.sendall(line.encode(), socket.MSG_NOSIGNAL)
         on_failure.pop_all()
     return connection
-
-
-def begin(kind: Kind, value: Value = None) -> socket.socket:
-    """Like send(), for this worker."""
-    return send(os.environ[DIRECTORY], os.environ[NUMBER], kind, value)
 
 
 def notify(kind: Kind, value: Value = None) -> None:

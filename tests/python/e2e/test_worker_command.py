@@ -186,6 +186,34 @@ def test_a_signal_loses_no_step_and_publishes_nothing(start, tmp_path, number):
     assert start(*words).wait_for(r"with the checkpoint of step (\d+)")[1] == steps
 
 
+@pytest.mark.parametrize("rest, status", [("exit 3", 1), ("kill $PPID; exec sleep 1000", 143)])
+def test_the_command_still_ends_if_its_socket_is_deleted(start, rest, status):
+    assert start("sh", "-c", f'rm -r "$GRADFOLD_WORKER_REPORTS"; {rest}').status() == status
+
+
+FILLS_THE_SOCKET = """
+import os, resource, signal, socket
+
+command = os.getppid()
+resource.prlimit(command, resource.RLIMIT_NOFILE, (256, 256))
+os.kill(command, signal.SIGSTOP)
+try:
+    while True:
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.setblocking(False)
+            connection.connect(os.environ["GRADFOLD_WORKER_REPORTS"] + "/socket")
+            connection.send(b'[0, "reporter", true]\\n')
+except BlockingIOError:
+    os.kill(command, signal.SIGTERM)
+    os.kill(command, signal.SIGCONT)
+    signal.pause()
+"""
+
+
+def test_a_suspended_command_takes_all_reports_and_its_signal_when_it_continues(start):
+    assert start("python", "-c", FILLS_THE_SOCKET).status() == 143
+
+
 def test_the_server_refuses_a_local_client_without_a_token(start, tmp_path):
     command = start("python", "-c", OWN_LOOP, GRADFOLDD_INSECURE="1")
     address = command.wait_for(r"started a server at (\S+),")[1]

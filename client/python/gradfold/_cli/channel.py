@@ -1,5 +1,6 @@
 """The command's side of the socket that _gradfold_startup/report.py describes."""
 
+import collections
 import contextlib
 import itertools
 import json
@@ -13,6 +14,7 @@ from _gradfold_startup import report
 from gradfold._cli.supervisor import Closed, Message
 
 _CREDENTIALS = struct.Struct("iII")  # struct ucred
+_ACCEPTS_MAX = 64  # at once. Thousands may wait for a command that was suspended
 
 
 @dataclass
@@ -29,20 +31,37 @@ class Channel:
         self._listener.setblocking(False)
         self._selector = selectors.PollSelector()
         self._selector.register(self._listener, selectors.EVENT_READ)
+        self._posted: collections.deque[Message] = collections.deque()
+        self._wakeups, self._waker = socket.socketpair(
+            type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK
+        )
+        self._selector.register(self._wakeups, selectors.EVENT_READ)
         self._connections: dict[int, _Connection] = {}  # in the order of their arrival
         self._numbers = itertools.count()
+
+    def post(self, message: Message) -> None:
+        """Takes an event of the command itself, from any thread or a signal handler.
+
+        It follows all that the workers have sent before. It does not use their socket, which may be
+        full or deleted.
+        """
+        self._posted.append(message)
+        with contextlib.suppress(OSError):  # the channel is closed
+            self._waker.send(b"!")
 
     def receive(self, seconds: float) -> list[Message | Closed]:
         """Waits at most so long for the first event."""
         self._selector.select(seconds)
-        # All are accepted before any is read, so no message overtakes one that was sent before it.
         with contextlib.suppress(BlockingIOError):
-            while True:
-                accepted, _ = self._listener.accept()
-                accepted.setblocking(False)
-                self._selector.register(accepted, selectors.EVENT_READ)
-                self._connections[next(self._numbers)] = _Connection(accepted)
-        return [event for number in list(self._connections) for event in self._read(number)]
+            self._wakeups.recv(1 << 16)
+        posted = [self._posted.popleft() for _ in range(len(self._posted))]
+        events: list[Message | Closed] = []
+        may_have_more = True
+        while may_have_more:
+            # Reading in the order of arrival lets no message overtake one that was sent before it.
+            may_have_more = self._accept_some()
+            events += [event for number in list(self._connections) for event in self._read(number)]
+        return [*events, *posted]
 
     def answer(self, number: int, value: report.Value) -> None:
         if connection := self._connections.get(number):
@@ -51,9 +70,22 @@ class Channel:
 
     def close(self) -> None:
         """Each process that waits for an answer gets None."""
-        self._listener.close()
+        for own in self._listener, self._wakeups, self._waker:
+            own.close()
         for connection in self._connections.values():
             connection.socket.close()
+
+    def _accept_some(self) -> bool:
+        """Returns False if no further connection waits."""
+        for _ in range(_ACCEPTS_MAX):
+            try:
+                accepted, _ = self._listener.accept()
+            except BlockingIOError:
+                return False
+            accepted.setblocking(False)
+            self._selector.register(accepted, selectors.EVENT_READ)
+            self._connections[next(self._numbers)] = _Connection(accepted)
+        return True
 
     def _read(self, number: int) -> list[Message | Closed]:
         connection = self._connections[number]

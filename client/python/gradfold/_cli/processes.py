@@ -19,7 +19,7 @@ from gradfold._cli import gpus, leftovers, oom, supervisor
 from gradfold._cli.channel import Channel
 from gradfold._cli.errors import CommandError, ExitStatus
 from gradfold._cli.member import Presence
-from gradfold._cli.supervisor import Supervisor, Worker
+from gradfold._cli.supervisor import Message, Supervisor, Worker
 from gradfold._elastic import receipts
 from gradfold._util import addresses, env
 
@@ -61,11 +61,6 @@ class _Processes:
             report.COUNT: str(len(self._places)),
         }
 
-    def post(self, worker: int, kind: Kind, value: report.Value = None) -> None:
-        """The command's own events take the same way, so they follow what a worker has sent."""
-        with contextlib.suppress(OSError):  # the channel is closed
-            report.send(self._directory, str(worker), kind, value).close()
-
     def carry_out(self, actions: Iterable[supervisor.Action]) -> None:
         for action in actions:
             match action:
@@ -98,9 +93,11 @@ class _Processes:
         variables = {**self._variables, **gpu, report.NUMBER: str(worker)}
         process = subprocess.Popen(self._command, env=variables, start_new_session=True)
         self._started[worker] = process
-        threading.Thread(
-            target=lambda: self.post(worker, Kind.EXITED, process.wait()), daemon=True
-        ).start()
+
+        def post_exit() -> None:
+            self.channel.post(Message(worker, Kind.EXITED, process.wait()))
+
+        threading.Thread(target=post_exit, daemon=True).start()
 
     def _start_reaper(self, cleanup: contextlib.ExitStack) -> None:
         reaper = subprocess.Popen(
@@ -161,7 +158,7 @@ def run(
         processes = _Processes(job, command, presence, cleanup)
         decider = processes.supervisor
         interrupts = cleanup.enter_context(
-            _deferred_interrupts(lambda: processes.post(0, Kind.SIGNAL))
+            _deferred_interrupts(lambda: processes.channel.post(Message(0, Kind.SIGNAL)))
         )
         processes.carry_out(decider.start())
         while not decider.is_done:
