@@ -148,6 +148,13 @@ TABLE = {
         (exits(0), SUCCESS, Answer(1, False)),
         None,
     ],
+    "all processes of a worker get its turn": [
+        *REPORTED,
+        (asks(2, Kind.TURN),),
+        (Message(2, Kind.TURN, connection=3),),
+        (exits(1, -9), "signal 9", Answer(2, False), Answer(3, False)),
+        None,
+    ],
     "a process that has died while it waited gets no turn": [
         *TRAINED,
         (asks(0, Kind.TURN), Answer(0, False)),
@@ -202,6 +209,22 @@ TABLE = {
         (asks(1, Kind.TURN), Answer(1, False)),
         (exits(1), SUCCESS, Kill(0)),
         None,
+    ],
+    "the command's signal may come after that of a loop's shell script": [
+        *enters_loop(0),
+        (exits(0, -15), "signal 15", "were not started"),
+        (Tick(1),),
+        (SIGNAL, Leave(frozenset({1000}))),
+        (Tick(40),),
+        (Closed(100), SignalAll(signal.SIGTERM)),
+        False,
+    ],
+    "the command waits only briefly for that signal": [
+        (Tick(10),),
+        (exits(0, 143), "status 143", "were not started"),
+        (Tick(11),),
+        (Tick(12),),
+        False,
     ],
     "a first worker without a job is named once": [
         (Tick(49),),

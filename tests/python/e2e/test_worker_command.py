@@ -186,6 +186,22 @@ def test_a_signal_loses_no_step_and_publishes_nothing(start, tmp_path, number):
     assert start(*words).wait_for(r"with the checkpoint of step (\d+)")[1] == steps
 
 
+def test_a_signal_that_ends_the_shell_before_it_reaches_the_command_loses_no_step(start, tmp_path):
+    waits = "    while step == 4 and not os.path.exists('go'):\n        time.sleep(0.02)\n"
+    script = "import os" + OWN_LOOP.replace('print("publishes")\n', waits)
+    shell = "sh", "-c", 'echo shell $$; python -c "$0"; true', script
+    command = start("--checkpoint-every", "1000", *shell)
+    shell_id = int(command.wait_for(r"shell (\d+)\n")[1])
+    command.wait_for("done 5")
+    os.kill(shell_id, signal.SIGTERM)
+    command.wait_for("killed by signal 15")
+    command.process.send_signal(signal.SIGTERM)
+    command.wait_for("the workers will exit")
+    (tmp_path / "go").touch()
+    assert command.status() == 143
+    assert start("python", "-c", OWN_LOOP).wait_for(r"checkpoint of step (\d+)")[1] == "5"
+
+
 @pytest.mark.parametrize("rest, status", [("exit 3", 1), ("kill $PPID; exec sleep 1000", 143)])
 def test_the_command_still_ends_if_its_socket_is_deleted(start, rest, status):
     assert start("sh", "-c", f'rm -r "$GRADFOLD_WORKER_REPORTS"; {rest}').status() == status

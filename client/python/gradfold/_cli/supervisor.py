@@ -11,6 +11,8 @@ It starts no process and reads no clock, so a table of events can test it.
    workers that wait are killed. After a failure, one of them gets the turn.
 4. At the first signal, the processes in a loop get SIGTERM, because they need their data loaders
    for the last step. When they have ended, all others get it. A second signal kills all.
+5. If SIGTERM ends a worker, the command waits briefly for its own. Slurm signals each process, so
+   a shell script may end first, while its loop is still saving.
 """
 
 import collections
@@ -25,6 +27,7 @@ from gradfold._cli import oom
 
 JOINING_SECONDS = 50.0  # a first worker that has joined no job by then is named in a warning
 FOLLOWING_SECONDS = 20.0  # a worker that lacks the job's result for so long is named in a warning
+SIGNAL_SECONDS = 2.0  # a signal to all processes reaches the last one within this time
 
 # -- Events ----------------------------------------------------------------------------------------
 
@@ -128,7 +131,7 @@ class Worker:
     reports: set[Kind] = field(default_factory=set)  # those that hold now
     starts: collections.Counter[Value] = field(default_factory=collections.Counter)
     receipts: list[str] = field(default_factory=list)
-    waiting_connection: int | None = None  # on which it has asked for the turn
+    waiting: set[int] = field(default_factory=set)  # the connections that ask for the turn
     ended_turns: int = 0
 
     @property
@@ -175,6 +178,7 @@ class Supervisor:
         self._leaving: set[int] = set()  # the connections of the processes that have got SIGTERM
         self._is_oom_recent = False
         self._joining_deadline, self._following_deadline = JOINING_SECONDS, math.inf
+        self._seconds = self._signal_deadline = 0.0
 
     @property
     def running(self) -> list[Worker]:
@@ -182,7 +186,8 @@ class Supervisor:
 
     @property
     def is_done(self) -> bool:
-        return self._signals > 1 or not (self.running or self._leaving)
+        awaits_signal = not self._signals and self._seconds < self._signal_deadline
+        return self._signals > 1 or not (self.running or self._leaving or awaits_signal)
 
     def start(self) -> list[Action]:
         first = self._workers[0]
@@ -206,7 +211,7 @@ class Supervisor:
             case Closed():
                 actions = self._take_end_of_connection(event.connection)
             case Tick():
-                self._is_oom_recent = event.is_oom_recent
+                self._seconds, self._is_oom_recent = event.seconds, event.is_oom_recent
                 actions = [*self._warn_if_without_job(event), *self._warn_of_hanging(event)]
             case Lookup():
                 actions = self._end(self._workers[event.worker], self._lack(event.has_result))
@@ -230,7 +235,7 @@ class Supervisor:
             case Kind.RECEIPT:
                 worker.receipts.append(str(message.value))
             case Kind.TURN if worker.is_running:
-                worker.waiting_connection = message.connection
+                worker.waiting.add(message.connection)
             case Kind.TURN:  # the process has outlived its worker
                 return [Answer(message.connection, None)]
             case Kind.END_TURN:
@@ -251,8 +256,7 @@ class Supervisor:
 
     def _take_end_of_connection(self, connection: int) -> list[Action]:
         for worker in self._workers:
-            if worker.waiting_connection == connection:
-                worker.waiting_connection = None
+            worker.waiting.discard(connection)
         self._processes = {
             key: own for key, own in self._processes.items() if own.connection != connection
         }
@@ -303,11 +307,11 @@ class Supervisor:
     def _pass_turn(self) -> list[Action]:
         actions: list[Action] = []
         for worker in sorted(self.running, key=lambda worker: not worker.is_reporter):
-            if worker.waiting_connection is None or worker.is_killed:
+            if not worker.waiting or worker.is_killed:
                 continue
             if self._may_have_turn(worker):
-                actions.append(Answer(worker.waiting_connection, self._has_reporter_failed))
-                self._turn, worker.waiting_connection = worker, None
+                actions += [Answer(own, self._has_reporter_failed) for own in worker.waiting]
+                self._turn, worker.waiting = worker, set()
             elif self._is_script_done and not worker.is_reporter:
                 actions.append(Kill(worker.number))
                 worker.is_killed = True
@@ -317,6 +321,8 @@ class Supervisor:
 
     def _take_exit(self, worker: Worker, status: int) -> list[Action]:
         # A shell script passes the death of its child on as 128 + the signal's number.
+        if status in (-signal.SIGTERM, 128 + signal.SIGTERM):
+            self._signal_deadline = self._seconds + SIGNAL_SECONDS
         if worker.refusal:
             failure = worker.refusal
         elif self._is_oom_recent and status in (-signal.SIGKILL, 128 + signal.SIGKILL):
@@ -356,8 +362,7 @@ class Supervisor:
             self._has_reporter_failed |= bool(failure) and worker.is_reporter
         worker.is_running = False
         worker.reports.discard(Kind.REPORTER)
-        if worker.waiting_connection is not None:  # a process in a container has survived
-            actions.append(Answer(worker.waiting_connection, None))
+        actions += [Answer(own, None) for own in worker.waiting]  # survivors, as in a container
         if not failure:
             self.has_result = True
             return [*actions, StoreReceipts(tuple(worker.receipts))]
