@@ -721,6 +721,18 @@ def test_one_worker_runs_the_code_after_the_training_unless_it_fails(
     assert not processes_with(str(tmp_path / "ends.py"))
 
 
+def test_a_worker_that_waits_runs_no_further_line_when_the_command_fails(three_gpus, tmp_path):
+    (tmp_path / "ends.py").write_text(ENDS.replace('"*.waits", 2', '"never", 1'), "utf-8")
+
+    def fail_when_two_wait(running):
+        if sum(len(own.waiting) for own in running) == 2:
+            raise CommandError("the job was deleted")
+
+    with pytest.raises(CommandError):
+        three_gpus.run("python ends.py 0 && : >shell.$CUDA_VISIBLE_DEVICES", fail_when_two_wait)
+    assert not list(tmp_path.glob("shell.*"))
+
+
 TWO_STAGES = """
 import os, time, torch
 from gradfold.torch import Steps
