@@ -94,6 +94,7 @@ SUCCESSES = {
     "caught exit": SCRIPT + "try: sys.exit(1)\nexcept SystemExit: pass",
     "main": in_main("return 1", "main()"),
     "main without a result": in_main("", "sys.exit(main())"),
+    "main on its own line": in_main("", "sys.exit(\n    main()\n)"),
     "main with 0": in_main("return 0", "raise SystemExit(main())"),
 }
 FAILURES = {
@@ -102,6 +103,8 @@ FAILURES = {
     "raise": SCRIPT + "raise SystemExit('the disk is full')",
     "main with 1": in_main("return 1", "sys.exit(main())"),
     "main with a choice": in_main("return 1 if state else 0", "sys.exit(main())"),
+    "main with a text": in_main("return ''", "sys.exit(main())"),
+    "main with a truth": in_main("return False", "sys.exit(0 if main() else 1)"),
     "after main": in_main("", "main()\nraise SystemExit(1)"),
 }
 

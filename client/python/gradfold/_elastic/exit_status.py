@@ -16,15 +16,28 @@ from collections.abc import Callable
 from types import FrameType
 
 from _gradfold_startup import patches
+from gradfold._client import program_end
+
+_LITERALS = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
 
 
 def _is_in_exit(frame: FrameType) -> bool:
-    """True if the frame's current line is like `sys.exit(main())`."""
-    lines = [range(a, b) for a, b, line in frame.f_code.co_lines() if line == frame.f_lineno]
-    return any(
-        own.argval in ("exit", "SystemExit") and any(own.offset in line for line in lines)
-        for own in dis.get_instructions(frame.f_code)
-    )
+    """True if the result of the frame's current call is the status, as in `sys.exit(main())`."""
+    instructions = list(dis.get_instructions(frame.f_code))
+    match [own for own in instructions if own.offset > frame.f_lasti]:
+        case [call, end, *_] if call.opname == "CALL" and end.opname in (
+            "POP_TOP",
+            "RAISE_VARARGS",
+        ):
+            return any(
+                own.argval in ("exit", "SystemExit") and own.line_number == call.line_number
+                for own in instructions
+            )
+    return False
+
+
+def _is_zero(status: object) -> bool:
+    return program_end.status_of(SystemExit(status)) == 0
 
 
 def _deciding_frame() -> FrameType | None:
@@ -41,11 +54,9 @@ def _has_returned_zero(frame: FrameType) -> bool:
     *earlier, last = (
         own for own in dis.get_instructions(frame.f_code) if own.offset <= frame.f_lasti
     )
-    if last.opname == "RETURN_VALUE" and not last.is_jump_target:
-        last = earlier[-1]
-    elif last.opname != "RETURN_CONST":
+    if last.opname != "RETURN_VALUE" or last.is_jump_target:
         return False
-    return last.opname in ("LOAD_CONST", "LOAD_SMALL_INT", "RETURN_CONST") and not last.argval
+    return earlier[-1].opname in _LITERALS and _is_zero(earlier[-1].argval)
 
 
 def call_at_success(function: Callable[[], None]) -> None:
@@ -61,7 +72,7 @@ def call_at_success(function: Callable[[], None]) -> None:
         if hasattr(sys, "last_value"):  # Python has printed an uncaught exception
             return
         has_returned = frame is not None and _has_returned_zero(frame)
-        if has_returned or statuses[-1:] in ([None], [0]):
+        if has_returned or (statuses and _is_zero(statuses[-1])):
             function()
 
     original = patches.wrap(sys, "exit", note_status)
