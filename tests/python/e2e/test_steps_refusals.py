@@ -91,6 +91,52 @@ def test_an_optimizer_may_keep_a_counter_beside_its_moments():
     assert train(steps, lambda rows: model(rows.float()).sum(), optimizer, 2)[-1] == 1
 
 
+def test_an_optimizer_may_have_nested_options():
+    model = torch.nn.Linear(8, 1)
+    optimizer = torch.optim.SGD([{"params": model.parameters(), "ranges": ((0, 1), (1, 2))}], 0.001)
+    steps = Steps(model, batches(), 2, {"optimizer": optimizer})
+    assert train(steps, lambda rows: model(rows.float()).sum(), optimizer, 2)[-1] == 1
+
+
+def test_the_constants_of_a_scheduler_that_is_told_the_step_stay_plain(tmp_path):
+    class Schedule:
+        def __init__(self, optimizer):
+            self.optimizer, self.offset, self.now = optimizer, 1, 0
+
+        def step(self, step):
+            self.now = self.offset + step
+            self.optimizer.param_groups[0]["lr"] = 0.001 / self.now
+
+    steps, loss_of, optimizer = new_steps()
+    schedule = Schedule(optimizer)
+    for step in steps.until(4):
+        schedule.step(step)
+        for rows in steps.batches():
+            steps.backward(loss_of(rows))
+        optimizer.step()
+        torch.save([schedule.offset, schedule.now], tmp_path / "own.pt")
+    assert torch.load(tmp_path / "own.pt") == [1, 4]
+
+
+def test_an_own_scheduler_that_counts_its_steps_is_refused():
+    class Schedule:
+        def __init__(self, optimizer):
+            self.optimizer, self.now = optimizer, 0
+
+        @torch.no_grad()
+        def step(self):
+            self.now += 1
+
+    steps, loss_of, optimizer = new_steps()
+    schedule = Schedule(optimizer)
+    with pytest.raises(TypeError, match="the scheduler 'schedule'"):
+        for _ in steps.until(4):
+            for rows in steps.batches():
+                steps.backward(loss_of(rows))
+            optimizer.step()
+            schedule.step()
+
+
 def train_with_forgotten_scheduler(epochs):
     steps, loss_of, optimizer = new_steps()
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2)
@@ -156,12 +202,26 @@ def test_epochs_that_are_counted_from_a_wrong_length_are_refused():
     assert train(*new_steps(ShortLength()), epochs=2)[-1] == 5
 
 
-def test_accelerate_must_get_a_divided_loss():
+class FusedDivision(torch.autograd.Function):
+    forward = backward = staticmethod(lambda _, tensor: tensor / 2)
+
+
+DIVISIONS = {
+    "plain": lambda loss: loss / 2,
+    "fused": FusedDivision.apply,
+    "of stacked terms": lambda loss: torch.stack([loss / 2, loss / 20]).sum(),
+    "before a guard": lambda loss: torch.where(loss.isfinite(), loss / 2, 0).clamp(max=9),
+}
+
+
+@pytest.mark.parametrize("divide", DIVISIONS.values(), ids=DIVISIONS)
+def test_accelerate_must_get_a_divided_loss(divide):
     accelerate = pytest.importorskip("accelerate")
     accelerator = accelerate.Accelerator(cpu=True)
     try:
         with pytest.raises(TypeError, match="does not divide the loss"):
             train(*new_steps(), 2, backward=lambda loss: accelerator.backward(loss))
-        assert train(*new_steps(), 2, backward=lambda loss: accelerator.backward(loss / 2))[-1] == 1
+        made = train(*new_steps(), 2, backward=lambda loss: accelerator.backward(divide(loss)))
+        assert made[-1] == 1
     finally:
         accelerate.state.AcceleratorState._reset_state(True)

@@ -6,12 +6,30 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from torch.autograd.function import BackwardCFunction
+
 from _gradfold_startup import patches
 from gradfold._elastic.log import log_line
 from gradfold._training.findings import Findings
 
-_SCALING = ("Div", "Mul")
-_LINEAR = ("Add", "Clone", "Mean", "Neg", "Squeeze", "Sub", "Sum", "ToCopy", "View")
+_SCALING = ("Div", "Dot", "Mul")
+# These nodes pass on a factor of their inputs.
+_PASSING = (
+    *("Add", "Mean", "Nansum", "Neg", "Sub", "Sum"),
+    *(
+        "Alias",
+        "Cat",
+        "Clone",
+        "Index",
+        "Select",
+        "Squeeze",
+        "Stack",
+        "ToCopy",
+        "Unsqueeze",
+        "View",
+    ),
+    *("Clamp", "MaskedFill", "NanToNum", "Where"),
+)
 _DEPTH = 8
 
 _watchers: list[Callable[[object], None]] = []  # each gets the losses of accelerator.backward()
@@ -27,9 +45,10 @@ def _may_be_divided(node: Any, depth: int = _DEPTH) -> bool:
     """True if each term of a loss ends with a constant factor. `node` is one of autograd."""
     kind = node.name().partition("Backward")[0]
     inputs = [own for own, _ in node.next_functions if own is not None]
-    if depth == 0 or (kind in _SCALING and len(inputs) == 1):
+    is_opaque = isinstance(node, BackwardCFunction)  # compiled code, or a fused loss
+    if depth == 0 or is_opaque or (kind in _SCALING and len(inputs) == 1):
         return True
-    return kind in _LINEAR and all(_may_be_divided(own, depth - 1) for own in inputs)
+    return kind in _PASSING and all(_may_be_divided(own, depth - 1) for own in inputs)
 
 
 @functools.cache  # once in a process

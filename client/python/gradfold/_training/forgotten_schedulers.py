@@ -9,6 +9,7 @@ A scheduler that advances once in an epoch would show that late, so the source i
 
 import ast
 import contextlib
+import dis
 import linecache
 import re
 from collections.abc import Iterable, Iterator
@@ -17,6 +18,7 @@ from typing import SupportsIndex
 import torch
 from torch.optim import lr_scheduler
 
+from _gradfold_startup import patches
 from gradfold._elastic import torch_state
 from gradfold._training import callers
 from gradfold._training.findings import Findings
@@ -37,11 +39,23 @@ class _Counter(int):
         return int, (int(self),)
 
 
+def _names_that_methods_assign(kind: type) -> set[str]:
+    return {
+        instruction.argval
+        for method in patches.methods_of(kind)
+        if method.__name__ != "__init__"
+        for instruction in dis.get_instructions(method)
+        if instruction.opname == "STORE_ATTR"
+    }
+
+
 def _counter_names(scheduler: object) -> list[str]:
+    """Omits constants, whose marks would get into sums, and keep torch.load() from a file."""
     names = [name for name, value in vars(scheduler).items() if type(value) in (int, _Counter)]
     if isinstance(scheduler, lr_scheduler.LRScheduler):
         return [name for name in names if name == "last_epoch"]
-    return names
+    assigned = _names_that_methods_assign(type(scheduler))
+    return [name for name in names if name in assigned]
 
 
 def _calls_at_end_of_epoch() -> Iterator[tuple[str, bool]]:

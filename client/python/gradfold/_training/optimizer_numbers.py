@@ -30,7 +30,7 @@ def _as_number(value: object) -> object:
     """Returns a float, a list of them, or None."""
     if isinstance(value, tuple):
         numbers = list(map(_as_number, value))
-        return None if None in numbers else numbers
+        return numbers if all(isinstance(own, float) for own in numbers) else None
     if isinstance(value, torch.Tensor) and value.numel() == 1 and value.is_floating_point():
         return value.item()
     return float(value) if isinstance(value, (int, float)) and not isinstance(value, bool) else None
