@@ -508,7 +508,7 @@ def test_the_command_fails_if_its_server_dies(start):
 
 
 @pytest.mark.slow
-def test_a_terminal_shows_the_secret(tmp_path):
+def test_a_terminal_shows_no_secret(tmp_path):
     words = ["gradfold", "worker", "--job", "chat", "--listen", "0.0.0.0:7433", "true"]
     reader, terminal = os.openpty()
     with (
@@ -519,7 +519,8 @@ def test_a_terminal_shows_the_secret(tmp_path):
     ):
         os.close(terminal)
         with open(reader) as lines:
-            assert any(re.search(r"GRADFOLD_SECRET=\S{32}", line) for line in lines)
+            offer = next(line for line in lines if "SECRET" in line or "join-command" in line)
+            assert "gradfold join-command --job chat" in offer and "SECRET" not in offer
             for server in processes_with(f"--state-dir={tmp_path}/"):
                 os.kill(server, signal.SIGKILL)
             try:
