@@ -42,30 +42,30 @@ plugins:
 nav:
   - Start:
       - index.md
-      - quickstart.md
-      - concepts.md
-  - Guides:
+      - install.md
+  - The parameter server:
       - push-pull.md
       - weights.md
+      - tables.md
+      - federated.md
       - spread.md
+      - backups.md
+      - testing.md
+  - Training:
       - elastic.md
       - pytorch.md
-      - recipes.md
       - trainer.md
-      - script-rules.md
-      - gpus.md
-      - one-machine.md
+      - checks.md
       - machines.md
       - slow-links.md
-      - torch-distributed.md
-      - testing.md
-  - Operate:
-      - deploy.md
+      - gpus.md
       - memory.md
+      - torch-distributed.md
+  - Operation:
+      - deploy.md
       - fault-tolerance.md
       - monitoring.md
       - security.md
-      - troubleshooting.md
   - Reference:
       - reference/api.md
       - reference/commands.md

@@ -6,7 +6,7 @@
     for worker in 1 2 3; do client/examples/flax_worker.py & done
 
 Kill any worker, or start more. The weights at the end have the same bits, if all workers have the
-same kind of processor and as many cores. docs/recipes.md explains it.
+same kind of processor and as many cores. docs/elastic.md explains it.
 """
 
 import argparse

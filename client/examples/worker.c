@@ -1,5 +1,5 @@
 /* Learns handwritten digits. Start this program as often as you like, and kill any copy at any
- * time: the weights at the end have the same bits. docs/recipes.md explains it.
+ * time: the weights at the end have the same bits. docs/elastic.md explains it.
  *
  * PAUSE_MS slows each micro-batch down, as a larger model would. With `trace`, the program prints
  * each micro-batch that it has computed. GRADFOLD_SERVER has the address of the server. */

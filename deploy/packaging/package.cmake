@@ -19,7 +19,7 @@ install(FILES deploy/systemd/sysusers.conf DESTINATION /usr/lib/sysusers.d RENAM
     COMPONENT gradfoldd)
 install(FILES deploy/systemd/gradfoldd.conf DESTINATION /etc/gradfold COMPONENT gradfoldd)
 install(FILES docs/deploy.md docs/security.md docs/monitoring.md docs/reference/commands.md
-    docs/fault-tolerance.md DESTINATION share/doc/gradfoldd COMPONENT gradfoldd)
+    docs/fault-tolerance.md docs/backups.md DESTINATION share/doc/gradfoldd COMPONENT gradfoldd)
 install(FILES docs/reference/commands.md DESTINATION share/doc/gradfoldctl COMPONENT gradfoldctl)
 install(FILES deploy/monitoring/prometheus.yml deploy/monitoring/alerts.yml
     deploy/monitoring/grafana/dashboard.json

@@ -22,7 +22,7 @@ from sleeping_loop import JOB
 HERE = Path(__file__).resolve().parent
 MACHINES = STEP_BATCHES = 4
 TRAINED_PARAMETERS, LARGE_PARAMETERS = 196_608, 42_000_000
-PUSH_SECONDS = 2e-9 * LARGE_PARAMETERS  # both are from docs/slow-links.md, on rounding
+PUSH_SECONDS = 2e-9 * LARGE_PARAMETERS  # both are from tests/benchmarks/cost, with rounding
 MEAN_SECONDS = 43e-9 * LARGE_PARAMETERS
 TRAINING_STEPS = 2000
 STEP_SECONDS = 5.3  # on one GPU

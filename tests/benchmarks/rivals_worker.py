@@ -73,7 +73,7 @@ class Training:
 
 
 def train_with_gradfold(training):
-    """As in docs/recipes.md."""
+    """As in docs/elastic.md."""
     import gradfold
 
     # All machines have the same file system, so a worker could find a server's Unix socket.

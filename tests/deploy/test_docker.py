@@ -440,19 +440,19 @@ def test_the_tests_of_the_quick_start_pass(engine):
 
 def test_the_installation_with_pip(engine):
     install = pasted("README.md", "pip install .")
-    assert install == pasted("docs/quickstart.md", "pip install .")
+    assert install == pasted("docs/install.md", "pip install .")
     assert "[1. 1. 1.]" in on_new_machine(engine, install + push_and_pull(), PYTHON_IMAGE)
 
 
 def test_the_installation_without_root(engine):
-    install = pasted("docs/quickstart.md", "deploy/packaging/wheels --install")
+    install = pasted("docs/install.md", "deploy/packaging/wheels --install")
     script = f"python3 -m venv ~/env\n. ~/env/bin/activate\n{install}{push_and_pull()}"
     assert "[1. 1. 1.]" in on_new_machine(engine, script, PYTHON_IMAGE, packages="")
 
 
 def test_the_installation_from_source_builds_a_worker_in_c(engine):
-    install = pasted("docs/deploy.md", "cmake --install").rstrip()  # ends with the server
-    train = pasted("docs/recipes.md", "cc -o worker")
+    install = pasted("docs/install.md", "cmake --install").rstrip()  # ends with the server
+    train = pasted("docs/elastic.md", "cc -o worker")
     assert "test accuracy" in on_new_machine(engine, f"{install} &\n{AWAIT_SERVER}\n{train}")
 
 

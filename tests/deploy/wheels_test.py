@@ -194,7 +194,7 @@ class Files(unittest.TestCase):
 
 class Machines(unittest.TestCase):
     def test_the_server_for_aarch64_has_the_sums_of_x86_64(self):
-        command = pasted("docs/deploy.md", "pip install gradfold-")
+        command = pasted("docs/install.md", "pip install gradfold-")
         programs, files = installed("wheel", command, wheel("x86_64").parent), unpacked("aarch64")
         qemu = ("qemu-aarch64", "-L", WORK / "root-aarch64")
         with start(programs / "gradfoldd") as server:

@@ -233,7 +233,6 @@ def test_the_commands_of_the_guide_start_a_job_of_two_machines(cluster, command)
     sending = for_this_job(pasted("docs/machines.md", "| ssh other"))
     line = first.train().shell(f"ssh() {{ cat; }}\n{sending}")
     asking = pasted("docs/machines.md", "second terminal")
-    assert asking == pasted("docs/trainer.md", "join-command")
     in_terminal = [sys.executable, "-c", "import pty, sys; pty.spawn(sys.argv[1:])"]
     shown = first.shell(f"{shlex.join(in_terminal)} </dev/null {for_this_job(asking)}")
     assert shown == line

@@ -8,6 +8,8 @@ from recording import HERE
 from stored_jobs import RECORDINGS, unpack
 
 INTERFACES = sorted(Path(HERE, "recorded", "interface").glob("*.tar.gz"))
+# The tests name the pages of 0.18.0. Later releases have these pages' programs elsewhere.
+LATER_NAMES = {"docs/quickstart.md": "docs/install.md", "docs/recipes.md": "docs/elastic.md"}
 
 
 def name_of(path):
@@ -33,7 +35,13 @@ def release(request, tmp_path_factory):
 @pytest.fixture
 def printed(release):
     """Returns the block of one of the release's pages that contains some words."""
-    return lambda page, words, language="python": pasted(release / page, words, language)
+
+    def block(page, words, language="python"):
+        if not (release / page).exists():
+            page = LATER_NAMES[page]
+        return pasted(release / page, words, language)
+
+    return block
 
 
 @pytest.fixture(scope="session")

@@ -12,8 +12,8 @@ torch = pytest.importorskip("torch", minversion="2.9")
 nn = torch.nn
 
 RECIPES = {
-    "half": pasted("docs/recipes.md", "GradScaler(device)", "python"),
-    "gan": pasted("docs/recipes.md", "discriminator", "python"),
+    "half": pasted("docs/elastic.md", "GradScaler(device)", "python"),
+    "gan": pasted("docs/elastic.md", "discriminator", "python"),
 }
 
 

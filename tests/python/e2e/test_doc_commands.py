@@ -80,9 +80,9 @@ def test_the_operator_makes_tokens_that_the_server_accepts(tmp_path):
 
 def test_the_pages_quote_the_elastic_examples():
     for example, quote in [
-        ("worker.c", pasted("docs/recipes.md", "gf_loop_push", "c")),
-        ("worker.c", pasted("docs/recipes.md", "gf_loop_open", "c")),
-        ("flax_worker.py", pasted("docs/recipes.md", "nnx.reseed", "python")),
+        ("worker.c", pasted("docs/elastic.md", "gf_loop_push", "c")),
+        ("worker.c", pasted("docs/elastic.md", "gf_loop_open", "c")),
+        ("flax_worker.py", pasted("docs/elastic.md", "nnx.reseed", "python")),
         ("pytorch_local_steps.py", pasted("docs/slow-links.md", "local.replica", "python")),
     ]:
         lines = iter(map(str.strip, (TOP / "client/examples" / example).read_text().splitlines()))
@@ -96,7 +96,7 @@ def test_the_pages_quote_the_elastic_examples():
 @pytest.mark.parametrize(
     "name, commands, result",
     [
-        ("worker", pasted("docs/recipes.md", "cc -o worker"), "test accuracy"),
+        ("worker", pasted("docs/elastic.md", "cc -o worker"), "test accuracy"),
         ("mean", pasted("docs/push-pull.md", "cc -o mean"), "mean: 1.5 15"),
     ],
     ids=["worker", "mean"],
@@ -169,7 +169,7 @@ def test_an_elastic_worker_joins_over_the_network_with_the_token_of_the_guide(tm
 @pytest.mark.skipif(not importlib.util.find_spec("optax"), reason="needs jax and optax")
 @pytest.mark.slow
 def test_the_elastic_loop_for_jax_fits_a_line_and_is_exported(tmp_path):
-    (tmp_path / "fit.py").write_text(pasted("docs/recipes.md", "# fit.py", "python"))
+    (tmp_path / "fit.py").write_text(pasted("docs/elastic.md", "# fit.py", "python"))
     script = """serve fit
         python3 fit.py & python3 fit.py
         wait $!
@@ -192,7 +192,7 @@ batch = lambda step, index: [torch.randn(8, 3)]
 loss_of = lambda model, x: model(x).square().mean()
 """
     (tmp_path / "train.py").write_text(
-        setup + pasted("docs/recipes.md", "scheduler.step()", "python")
+        setup + pasted("docs/elastic.md", "scheduler.step()", "python")
     )
     said = run_script(tmp_path, "serve job\npython3 train.py\npython3 train.py")
     assert "resumes from step 40" in said and "computed twice" not in said, said
@@ -207,10 +207,10 @@ def test_the_backend_adds_exactly_under_torchrun(tmp_path):
 
 
 def test_the_quickstart_survives_its_killed_worker(tmp_path):
-    (tmp_path / "first.py").write_text(pasted("docs/quickstart.md", "# first.py", "python"))
-    commands = pasted("docs/quickstart.md", "python3 first.py")
+    (tmp_path / "first.py").write_text(pasted("docs/install.md", "# first.py", "python"))
+    commands = pasted("docs/install.md", "python3 first.py")
     said = run_script(tmp_path, f"unset GRADFOLDD_LOCAL\n{commands}\nwait $! || echo status $?")
-    assert said.count(pasted("docs/quickstart.md", "weights", "text")) == 1, said
+    assert said.count(pasted("docs/install.md", "weights", "text")) == 1, said
     assert "status 137" in said, said
 
 
@@ -246,9 +246,9 @@ print("bias", state["model"]["bias"])
 """)
     script = f"""serve 'fit*'
         python3 fit.py fit
-        {pasted("docs/fault-tolerance.md", "export --force")}
-        {pasted("docs/fault-tolerance.md", "import fit2")}
-        {pasted("docs/fault-tolerance.md", "export --subtree")}
+        {pasted("docs/backups.md", "export --force fit")}
+        {pasted("docs/backups.md", "import fit2")}
+        {pasted("docs/backups.md", "export --subtree")}
         python3 fit.py fit2"""
     said = run_script(tmp_path, script)
     assert "'fit2' resumes from step 4" in said and said.count("bias [4.]") == 2, said

@@ -1,4 +1,4 @@
-"""docs/one-machine.md: each machine has a new host name and an empty disk, and only one runs."""
+"""docs/machines.md: each machine has a new host name and an empty disk, and only one runs."""
 
 import re
 import shutil
@@ -38,7 +38,7 @@ def start_machine(hub, tmp_path, request):
         (home / "train.py").write_text(
             f"import sleeping_loop\nsleeping_loop._train({STEPS}, {ELEMENTS}, {seconds}, 'never')"
         )
-        line = pasted("docs/one-machine.md", "gradfold worker")
+        line = pasted("docs/machines.md", "hf://buckets")
         command = network.Command(tmp_path / f"{host}.log")
         words = [*MACHINE, "sh", "-c", f"hostname {host} && exec {line}"]
         command.execute(words, home, network.environment(home) | hub.variables)

@@ -143,7 +143,7 @@ def test_other_jobs_cannot_take_the_memory_of_the_trained_model():
 
 def test_the_commands_of_the_guide_train(tmp_path):
     (tmp_path / "client").symlink_to(f"{EXAMPLES}/..")
-    commands = pasted("docs/push-pull.md", "--optimizer")
+    commands = pasted("docs/weights.md", "--optimizer")
     said = run_script(tmp_path, f"serve '{JOB}*'\ndisown\n{commands}\nwait")
     results = re.findall(r"test accuracy \S+ %, weights \w{16}", said)  # lines can join
     assert len(results) + said.count("has finished already") == 4, said  # a worker may be late

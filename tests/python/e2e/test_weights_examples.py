@@ -94,7 +94,7 @@ def environment(address, monkeypatch):
 
 
 def test_the_first_training_loop(environment):
-    program = pasted("docs/push-pull.md", "# train.py", "python")
+    program = pasted("docs/weights.md", "# train.py", "python")
     said = run_all(["-c", program, worker] for worker in "01")
     assert said == ["[1. 2. 3.]\n"] * 2
 
@@ -102,17 +102,22 @@ def test_the_first_training_loop(environment):
 def test_the_programs_and_the_backup_of_the_guide(environment, tmp_path):
     [said] = run_all([["-c", pasted("docs/weights.md", "# held.py", "python")]])
     assert said == pasted("docs/weights.md", "version 2 [", "text")
-    [said] = run_all([["-c", pasted("docs/weights.md", "# table.py", "python")]])
-    assert said == pasted("docs/weights.md", "[[2.0", "text")
-    commands = pasted("docs/weights.md", "gradfoldctl export")
+    [said] = run_all([["-c", pasted("docs/tables.md", "# table.py", "python")]])
+    assert said == pasted("docs/tables.md", "[[2.0", "text")
+    commands = pasted("docs/backups.md", "export --force held")
     said = subprocess.check_output(["bash", "-ec", commands], cwd=tmp_path, text=True)
-    assert said == pasted("docs/weights.md", "held-again begins", "text")
+    assert said == pasted("docs/backups.md", "held-again begins", "text")
+
+
+def test_two_visits_make_a_weighted_version(environment):
+    [said] = run_all([["-c", pasted("docs/federated.md", "# visits.py", "python")]])
+    assert said == pasted("docs/federated.md", "[2.]", "text")
 
 
 def test_the_commands_of_the_guide_train(tmp_path):
     (tmp_path / "client").symlink_to(f"{EXAMPLES}/..")
     sgd = pasted("docs/weights.md", "async_sgd.py")
-    federated = pasted("docs/weights.md", "federated.py")
+    federated = pasted("docs/federated.md", "federated.py")
     said = run_script(tmp_path, f"serve '*'\ndisown\n{sgd}\n{federated}\nwait")
     accuracies = re.findall(r"test accuracy ([\d.]+)%", said)
     assert len(accuracies) + said.count("has finished already") == 7, said  # a worker may be late

@@ -93,7 +93,7 @@ NO_TRAINER = Outcome("no trainer")  # the situation exists only in a script's ow
 
 
 def situation(outcome, trainer=None):
-    """`trainer` is the Trainer's outcome, if docs/script-rules.md says that it differs."""
+    """`trainer` is the Trainer's outcome, if docs/checks.md says that it differs."""
 
     def register(change):
         outcomes = {"steps": outcome, "trainer": trainer or outcome}

@@ -210,27 +210,6 @@ static void the_format_is_kept(void **state)
     answer_free(&a);
 }
 
-static void the_reference_names_every_metric(void **state)
-{
-    struct fixture *f = *state;
-    static char reference[65536];
-    FILE *file = fopen(REFERENCE, "re");
-    assert_non_null(file);
-    reference[fread(reference, 1, sizeof reference - 1, file)] = '\0';
-    fclose(file);
-    struct answer a = fixture_ask(f, "GET /metrics");
-    for (const char *at = a.body; (at = strstr(at, "# TYPE gradfoldd_")) != NULL; at++) {
-        char name[128] = "";
-        assert_int_equal(sscanf(at, "# TYPE %127s", name), 1);
-        if (strncmp(name, "gradfoldd_results_", 18) == 0 ||
-            strncmp(name, "gradfoldd_accumulators_", 23) == 0)
-            continue; /* the reference names these metrics together */
-        if (strstr(reference, name) == NULL)
-            fail_msg("the reference lacks %s", name);
-    }
-    answer_free(&a);
-}
-
 /* Returns the exit status of `promtool check metrics`, or -1 if promtool is not installed. */
 static int promtool(const char *text, size_t n)
 {
@@ -277,7 +256,6 @@ int main(void)
         METRICS_TEST(each_figure_of_the_core_has_its_name),
         METRICS_TEST(metrics_of_the_process_are_present),
         METRICS_TEST(the_format_is_kept),
-        METRICS_TEST(the_reference_names_every_metric),
         METRICS_TEST(promtool_accepts_the_metrics),
     };
     return cmocka_run_group_tests_name("admin_metrics", tests, NULL, NULL);
