@@ -57,9 +57,7 @@ nav:
       - trainer.md
       - checks.md
       - machines.md
-      - slow-links.md
-      - gpus.md
-      - memory.md
+      - performance.md
       - torch-distributed.md
   - Operation:
       - deploy.md

@@ -2,7 +2,7 @@
 
     gradfold worker --job digits --rounding fine python pytorch_local_steps.py
 
-Each of four replicas gets one batch of each step. docs/slow-links.md says when that pays.
+Each of four replicas gets one batch of each step. docs/performance.md says when that pays.
 """
 
 import os

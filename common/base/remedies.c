@@ -4,7 +4,7 @@
 #include <string.h>
 
 #define GAIN_MIN 0.2 /* the estimates are too rough for less */
-/* From the measurements in docs/slow-links.md. */
+/* The assumptions that docs/performance.md states. */
 #define ROUNDED_SHARE       0.25
 #define ROUNDING_S_FOR_BYTE 2e-9
 #define EXCHANGE_SHARE_MAX  0.25 /* of the computing; further local steps gain little */
@@ -15,7 +15,7 @@ enum {
     MICROBATCHES_MIN = 4,         /* so that further workers can join */
     LOCAL_STEPS_MIN = 8,
     LOCAL_STEPS_MAX = 32, /* more cost too much loss */
-    OUTER_STEPS_MIN = 30  /* docs/slow-links.md recommends so many */
+    OUTER_STEPS_MIN = 30  /* docs/performance.md recommends so many */
 };
 
 static double larger_of(double a, double b)

@@ -1,5 +1,5 @@
 /* Which setting would shorten the steps of an elastic job. The server asks with the times of all
- * workers, and a worker with its own. docs/monitoring.md states the estimates. */
+ * workers, and a worker with its own. docs/performance.md states the estimates. */
 #pragma once
 
 #include <stdbool.h>

@@ -23,6 +23,19 @@ def test_mkdocs_builds_without_warnings(tmp_path):
         assert expected in (tmp_path / page / "index.html").read_text("utf-8"), page
 
 
+def words_in(path):
+    """Counts as `wc -w` does."""
+    return len(path.read_text("utf-8").split())
+
+
+def test_the_docs_have_at_most_60000_words():
+    assert sum(map(words_in, (TOP / "docs").rglob("*.md"))) <= 60_000
+
+
+def test_the_readme_has_at_most_700_words():
+    assert words_in(TOP / "README.md") <= 700
+
+
 @functools.cache
 def anchors(path):
     markdown = path.read_text("utf-8")

@@ -102,7 +102,7 @@ static void warn_of_shortage(gf_loop *loop, const struct memory_need *need)
              "job '%.128s' needs about %.2f GiB of host memory, but %s %.2f GiB, so the kernel may "
              "kill a process. The estimate is %u x (%.2f GiB for the program + %.2f GiB for "
              "gradfold)%s. To need less: %s%s%strain fewer parameters, as with LoRA. See "
-             "docs/memory.md",
+             "docs/performance.md",
              loop->job.name, gib(need->total_bytes), name_of_limit(estimate),
              gib(estimate->limit_bytes), workers, gib(need->program_bytes),
              gib(need->gradfold_bytes), server, microbatches,

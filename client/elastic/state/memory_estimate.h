@@ -5,7 +5,7 @@
  * - The determinism check makes a copy only if all workers of the machine have room for it at once.
  * - A job that will not fit gets a warning. It is no error, because the estimate can be wrong.
  *
- * A wrong estimate never changes the result. docs/memory.md has the formula. */
+ * A wrong estimate never changes the result. docs/performance.md has the formula. */
 #pragma once
 
 #include "elastic/state/loop_state.h"

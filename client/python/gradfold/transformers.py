@@ -38,7 +38,7 @@ def make_elastic(
             adds the gradients of a part on its device, and pushes once. With local steps, these are
             the replicas. None takes $GRADFOLD_MICROBATCHES, or else at most 16, or 4 replicas.
         local_steps: So many steps need only one exchange. That changes the training: see
-            docs/slow-links.md. None takes $GRADFOLD_LOCAL_STEPS, or else 1.
+            docs/performance.md. None takes $GRADFOLD_LOCAL_STEPS, or else 1.
         non_finite: With "reject", a gradient with a NaN or an infinity ends its worker. With
             "propagate", it reaches the sum, for a script that drops such a step itself. None takes
             $GRADFOLD_NON_FINITE, or else "reject". Loss scaling always propagates.

@@ -83,7 +83,7 @@ def test_the_pages_quote_the_elastic_examples():
         ("worker.c", pasted("docs/elastic.md", "gf_loop_push", "c")),
         ("worker.c", pasted("docs/elastic.md", "gf_loop_open", "c")),
         ("flax_worker.py", pasted("docs/elastic.md", "nnx.reseed", "python")),
-        ("pytorch_local_steps.py", pasted("docs/slow-links.md", "local.replica", "python")),
+        ("pytorch_local_steps.py", pasted("docs/performance.md", "local.replica", "python")),
     ]:
         lines = iter(map(str.strip, (TOP / "client/examples" / example).read_text().splitlines()))
         for line in filter(None, map(str.strip, quote.splitlines())):

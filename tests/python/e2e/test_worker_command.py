@@ -455,7 +455,8 @@ def test_a_resumed_worker_whose_folder_takes_no_file_is_an_error(start, tmp_path
 
 @pytest.mark.slow
 def test_the_command_for_local_steps_reaches_the_trainer_and_further_machines(start, tmp_path):
-    command = pasted("docs/slow-links.md", "--local-steps 8").replace("0.0.0.0:7433", "127.0.0.1:0")
+    command = pasted("docs/performance.md", "--local-steps 8")
+    command = command.replace("0.0.0.0:7433", "127.0.0.1:0")
     (tmp_path / "trains.py").write_text(TRAINS.replace("max_steps=8", "max_steps=12"), "utf-8")
     (tmp_path / "go").touch()
     words = command.replace("train.py", f"trains.py out {tmp_path}/go").split()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 ADVICE = (
     "The same command would probably fail again. Start fewer workers on this machine, or give it "
-    "more memory: docs/memory.md says how much a job needs"
+    "more memory: docs/performance.md says how much a job needs"
 )
 _RECENT_SECONDS = 60.0  # a large process needs a while to end
 

@@ -1,7 +1,7 @@
 """What a job with local steps must check at its start. This module needs no PyTorch.
 
 The outer momentum moves the weights beyond the replicas' mean, and only later outer steps correct
-that. So a training needs several of them. docs/benchmarks.md has the experiment behind the limits.
+that. So a training needs several of them. docs/performance.md states the limits.
 """
 
 from gradfold._elastic.log import log_line
