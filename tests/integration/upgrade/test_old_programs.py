@@ -44,11 +44,13 @@ def test_push_and_pull_in_c(printed, tmp_path, with_library):
     assert printed("docs/push-pull.md", "mean: 1.5", "text") in said
 
 
-def test_the_examples_for_pytest_pass(printed, tmp_path):
-    (tmp_path / "test_readme.py").write_text(printed("README.md", "gradfold_server"))
-    for name in "test_sum.py", "test_crash.py", "test_options.py":
-        (tmp_path / name).write_text(printed("docs/testing.md", f"# {name}"))
-    assert "4 passed" in run_python(tmp_path, "-m", "pytest")
+def test_the_examples_for_pytest_pass(release, printed, tmp_path):
+    programs = [printed("docs/testing.md", f"# test_{n}.py") for n in ("sum", "crash", "options")]
+    if "gradfold_server" in (release / "README.md").read_text("utf-8"):
+        programs.append(printed("README.md", "gradfold_server"))
+    for number, program in enumerate(programs):
+        (tmp_path / f"test_{number}.py").write_text(program)
+    assert f"{len(programs)} passed" in run_python(tmp_path, "-m", "pytest")
 
 
 def test_the_example_for_cmocka_passes(printed, tmp_path, with_library):
