@@ -125,7 +125,7 @@ class _Processes:
 def _deferred_interrupts(tell: Callable[[], None]) -> Iterator[list[KeyboardInterrupt]]:
     """Raises the first interrupt only after the block, so that none cuts an action short."""
     interrupts: list[KeyboardInterrupt] = []
-    handlers = {n: own for n in signal.valid_signals() if callable(own := signal.getsignal(n))}
+    handlers = {int(n): own for n in signal.valid_signals() if callable(own := signal.getsignal(n))}
 
     def handle(number: int, frame: FrameType | None) -> None:
         try:
