@@ -25,6 +25,7 @@ struct slice {
 struct layout {
     gf_array *arrays; /* the gradients, and then those of the functions below; without data */
     size_t n_gradients;
+    size_t n_checked; /* the first gradients: see gf_loop_args.n_unchecked */
     size_t n_arrays;
     /* Where each array begins in memory that has them all, and then the size of that memory. */
     uint64_t *offsets;

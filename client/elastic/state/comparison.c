@@ -60,7 +60,7 @@ void comparison_record(gf_loop *loop, const struct fingerprint *sample, uint32_t
     const struct step *step = &loop->work;
     const unsigned number = fingerprint_number(step->number, step->microbatches, loop->index);
     bool has_gradient = weight > 0 && loop->stream.is_open;
-    for (size_t i = 0; i < step->layout.n_gradients && !has_gradient; i++)
+    for (size_t i = 0; i < step->layout.n_checked && !has_gradient; i++)
         has_gradient = loop->pushed[i] != NULL;
     c->skips = has_gradient ? 0 : c->skips + 1;
     if (number == NO_FINGERPRINT || weight == 0)

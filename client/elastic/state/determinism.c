@@ -122,7 +122,7 @@ static bool means_call_for_update(const struct means *means)
 {
     const struct layout *layout = means->layout;
     bool has_value = false;
-    for (const struct slice *s = layout->slices; s->array < layout->n_gradients; s++) {
+    for (const struct slice *s = layout->slices; s->array < layout->n_checked; s++) {
         const enum dtype dtype = (enum dtype)layout->arrays[s->array].dtype;
         const uint8_t *data = (const uint8_t *)means_array(means, s->array) + s->offset;
         if (fold_find_non_finite(dtype, data, s->elements) != FOLD_ALL_FINITE)
@@ -138,7 +138,7 @@ static const char *unchanged_weights(const gf_loop *loop)
 {
     const gf_state *before = &loop->check.before.state, *after = &loop->check.reference.state;
     const char *name = NULL;
-    for (size_t g = 0; g < loop->args.n_gradients; g++) {
+    for (size_t g = 0; g < loop->work.layout.n_checked; g++) {
         const gf_array *like = &loop->work.layout.arrays[g], *a = before->arrays;
         const gf_array *end = a + before->n_arrays;
         char text[DIFFERENCE_TEXT_MAX];

@@ -60,7 +60,7 @@ static bool begin_gradient(gf_loop *loop, size_t gradient)
     if (stream->gathered != NULL)
         stream->arrays[gradient] = stream->gathered + layout->offsets[gradient];
     else
-        stream->fingerprint.arrays++;
+        stream->fingerprint.arrays += gradient < layout->n_checked;
     return true;
 }
 

@@ -60,8 +60,8 @@ static void sketch_elements(const struct layout *layout, size_t index, const voi
     uint64_t bytes = 0;
     array_bytes(&layout->arrays[index], &bytes);
     const uint64_t elements = bytes / dtype_size(dtype);
-    const uint64_t samples = MIN(elements, MAX(SAMPLES / layout->n_gradients, ARRAY_SAMPLES_MIN));
-    if (samples == 0)
+    const uint64_t samples = MIN(elements, MAX(SAMPLES / layout->n_checked, ARRAY_SAMPLES_MIN));
+    if (samples == 0 || index >= layout->n_checked)
         return;
     const uint64_t run = elements / samples;
     for (uint64_t i = first / run; i < samples; i++) {
@@ -95,7 +95,7 @@ bool fingerprint_take(const struct layout *layout, const void *const *arrays,
     to->one = 1;
     if (arrays[layout_loss(layout)] != NULL)
         memcpy(&to->loss, arrays[layout_loss(layout)], sizeof to->loss);
-    for (size_t i = 0; i < layout->n_gradients; i++) {
+    for (size_t i = 0; i < layout->n_checked; i++) {
         to->arrays += arrays[i] != NULL;
         if (arrays[i] != NULL)
             sketch_elements(layout, i, arrays[i], 0, UINT64_MAX, to);
@@ -162,7 +162,7 @@ struct gradient_difference fingerprint_difference(const struct fingerprint *a,
 bool difference_is_rounding(const struct layout *layout, struct gradient_difference difference)
 {
     bool is_coarse = false;
-    for (size_t i = 0; i < layout->n_gradients; i++) {
+    for (size_t i = 0; i < layout->n_checked; i++) {
         const gf_dtype dtype = layout->arrays[i].dtype;
         const bool has_16_bits = dtype == GF_F16 || dtype == GF_BF16;
         /* With an equal loss, the data and the seeds were the same. Under autocast, the backward

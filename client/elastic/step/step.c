@@ -42,6 +42,7 @@ bool step_init(struct loop_job *job, struct step *step, const gf_loop_args *args
     if (!layout_init(job, &step->layout, args->gradients, args->n_gradients,
                      args->has_metrics ? args->microbatches : 0))
         return false;
+    step->layout.n_checked = args->n_gradients - args->n_unchecked;
     if (!layout_set_rounding(job, &step->layout, args))
         return false;
     if (!local_sum_init(&step->sum, &step->layout))

@@ -7,6 +7,8 @@ import time
 import pytest
 from server import SCALE
 
+import gradfold
+
 torch = pytest.importorskip("torch")
 situation_loops = pytest.importorskip("situation_loops")
 
@@ -99,3 +101,26 @@ def test_no_worker_gets_a_model_from_the_data_of_another(run, name):
     assert any(map(is_refusal, results))
     for role, result in zip(("sound", "stale"), results, strict=True):
         assert is_refusal(result) or torch.equal(result, *run(f"{name}-{role}", f"{role} alone"))
+
+
+def work_with_fault(folder, address, job, loop, role):
+    """The worker "first" leaves early. One that "drops" leaves no gradients."""
+    os.environ["GRADFOLD_SERVER"] = address
+    torch.set_num_threads(1)
+    script = situations.new_script(is_successor=role != "first")
+    script.drops = lambda batch: "drops" in role
+    try:
+        situation_loops.LOOPS[loop](script, job, role == "first", str(folder / role))
+    except gradfold.AlreadyExists as error:
+        (folder / "refusal").write_text(str(error))
+    except SystemExit:
+        assert role == "first"
+
+
+def test_the_checksum_does_not_count_as_the_gradient_of_a_dropped_batch(tmp_path, address, name):
+    for role in "first", "drops":
+        worker = FORKS.fork(work_with_fault, tmp_path, address, name, "steps", role)
+        worker.join(60 * SCALE)
+        worker.kill()
+        assert worker.exitcode == 0
+    assert "this worker skips micro-batch" in (tmp_path / "refusal").read_text()

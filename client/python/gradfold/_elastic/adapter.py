@@ -74,12 +74,14 @@ class Adapter:
         kernel_options: The program's choices that change its rounding, and may differ by worker.
         exits_after_leave: The program raises SystemExit when its worker has left.
         hides_metrics: The metrics are the program's bookkeeping, and not for the dashboard.
+        unchecked_arrays: So many of the last leaves of `like` are no gradients of the model.
     """
 
     variation: Variation | None = None
     kernel_options: object = None
     exits_after_leave = False
     hides_metrics = False
+    unchecked_arrays = 0
 
     def __init__(self, job: str | None, state: dict[Any, Tree], uncompared: Sequence[str]) -> None:
         self.job, self.state, self.uncompared = job, state, uncompared
