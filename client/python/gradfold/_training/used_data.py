@@ -17,7 +17,7 @@ from gradfold._training.origin import Origin
 
 Digits = npt.NDArray[np.float32]
 
-KEY = "used data"  # the last in the loop's tree of gradients
+KEY = "data_checksum"  # the last in the loop's tree of gradients
 LIKE: Digits = np.zeros(4, np.float32)
 # The server sees these numbers as a gradient, whose norm they must not change. Sums of 65,536
 # bytes in this unit are exact in float32.
