@@ -53,5 +53,6 @@ def compare(
     if not np.array_equal(total, own):
         findings.report(
             "another worker has computed this step from different data than this one has read",
-            "Give all workers the same files, and the same versions of the libraries",
+            "Give all workers the same files. If each has computed a part of the step, discard it: "
+            "export the job with --allow-older, and import it under a new name",
         )
