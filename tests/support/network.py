@@ -82,8 +82,7 @@ def environment(home):
     return {
         **inherited,
         "HOME": str(home),
-        # Python 3.14.8 cannot start a fork server if this has 76 to 79 characters.
-        "TMPDIR": "/tmp" if 76 <= len(str(home)) <= 79 else str(home),
+        "TMPDIR": str(home),
         "OMP_NUM_THREADS": "1",
         "CUDA_VISIBLE_DEVICES": "",
         "PATH": os.pathsep.join(programs),

@@ -319,6 +319,9 @@ def test_a_worker_that_hangs_after_the_end_of_the_job_is_named(
     assert caplog.text.count("is still in its training loop") == 1
 
 
+# Python 3.14.8 cannot start a fork server if $TMPDIR has 76 to 79 characters, as a test's may.
+FOR_FORK_SERVER = {"TMPDIR": "/tmp"}
+
 ENDS_A_CHILD = """
 import multiprocessing, time
 
@@ -331,7 +334,7 @@ print("the child's status is", child.exitcode, flush=True)
 
 
 def test_sigterm_still_ends_other_children_of_a_fork_server(start):
-    command = start("python", "-c", ENDS_A_CHILD)
+    command = start("python", "-c", ENDS_A_CHILD, **FOR_FORK_SERVER)
     assert command.wait_for(r"child's status is (\S+)\n")[1] == "-15"
 
 
@@ -360,7 +363,7 @@ for step in loop.steps(10**6):
 )
 def test_a_sigterm_that_also_reaches_the_loaders_loses_no_step(start, tmp_path, method):
     words = "--checkpoint-every", "1000", "python", "-c", READS_WITH_LOADERS, method
-    command = start(*words)
+    command = start(*words, **FOR_FORK_SERVER)
     command.wait_for("done 5")
     processes = [command.process.pid]
     for parent in processes:
@@ -555,7 +558,7 @@ if __name__ == "__main__":
         "utf-8",
     )
     words = ["--server", running.unix, "sh", "-c", "python draws.py; python draws.py"]
-    commands = [start("--job", job, *words) for job in ("chat", "other")]
+    commands = [start("--job", job, *words, **FOR_FORK_SERVER) for job in ("chat", "other")]
     assert [command.status() for command in commands] == [1, 1]
     first, second = (re.findall(r"script \d.*", command.output()) for command in commands)
     assert first == second and len(set(first)) == 2
