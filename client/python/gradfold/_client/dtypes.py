@@ -41,7 +41,6 @@ DTYPES = {
 }
 
 QUANTIZED = tuple(name for name, row in DTYPES.items() if row.block)
-# The annotations are strings, because NumPy 1.21 cannot evaluate the subscript of np.dtype.
 NUMPY: dict[str, np.dtype[Any]] = {
     name: np.dtype(row.stored_as) for name, row in DTYPES.items() if row.stored_as
 }

@@ -74,7 +74,7 @@ class Adapter:
         kernel_options: The program's choices that change its rounding, and may differ by worker.
         exits_after_leave: The program raises SystemExit when its worker has left.
         hides_metrics: The metrics are the program's bookkeeping, and not for the dashboard.
-        unchecked_arrays: So many of the last leaves of `like` are no gradients of the model.
+        unchecked_arrays: How many tensors at the end of `like` are not the model's gradients.
     """
 
     variation: Variation | None = None

@@ -20,7 +20,7 @@ class DeviceArray(NamedTuple):
     """An array of PyTorch or JAX, with the dtype and the shape of its copy in NumPy."""
 
     leaf: Any
-    dtype: np.dtype[Any]  # NumPy 1.21 cannot evaluate this
+    dtype: np.dtype[Any]
     shape: tuple[int, ...]
 
     def read(self) -> NDArray[Any]:

@@ -50,7 +50,7 @@ def _names_that_methods_assign(kind: type) -> set[str]:
 
 
 def _counter_names(scheduler: object) -> list[str]:
-    """Omits constants, whose marks would get into sums, and keep torch.load() from a file."""
+    """Omits constants: their _Counter would spread to other values, and break torch.load()."""
     names = [name for name, value in vars(scheduler).items() if type(value) in (int, _Counter)]
     if isinstance(scheduler, lr_scheduler.LRScheduler):
         return [name for name in names if name == "last_epoch"]

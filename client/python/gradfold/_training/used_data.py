@@ -45,7 +45,11 @@ def compare(
     origin: Origin,
     findings: Findings,
 ) -> None:
-    """A lost step has no sums. A worker whose other data was accepted replays the old steps."""
+    """Refuses the step if its gradients come from batches that differ from this worker's.
+
+    Does nothing if the worker has missed the step's sums, or if its different data was accepted
+    when it joined, because it may then replay steps that were computed from the earlier data.
+    """
     total = sums.get(KEY)
     if total is None or not total.any() or origin.other_data_at is not None:
         return
