@@ -103,7 +103,7 @@ gf_code op_submit_or_free(gf_op *made, gf_code code, bool background, gf_op **op
 {
     if (code == GF_OK)
         code = op_submit(made, background, error);
-    if (code != GF_OK && made->spare != NULL) {
+    if (code != GF_OK && made != NULL && made->spare != NULL) {
         pthread_mutex_lock(&made->client->lock);
         spare_give_back(made->spare, false);
         pthread_mutex_unlock(&made->client->lock);
