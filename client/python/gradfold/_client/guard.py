@@ -3,7 +3,7 @@
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Set
 
 from gradfold import errors
 from gradfold._client.ffi import CData, ffi, lib
@@ -16,6 +16,7 @@ class Guard:
     cancels them, and the last one to return frees the handle.
 
     Attributes:
+        awaited: The submissions that each running `wait_any()` waits for, by the id of their set.
         says_goodbye: Freeing the handle tells the server that the program ends in an orderly way.
         was_interrupted: The latest call has ended with the exception of a signal handler.
     """
@@ -26,6 +27,7 @@ class Guard:
 
     def __init__(self, handle: CData) -> None:
         self.lock = threading.RLock()  # also held while buffers, views and operations are freed
+        self.awaited: dict[int, Set[object]] = {}
         self.closed = False
         self.says_goodbye = False
         self.was_interrupted = False

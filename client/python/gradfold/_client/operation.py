@@ -2,11 +2,12 @@
 
 import contextlib
 import copy
+import itertools
 import math
 import operator
 import time
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, cast
 
 from gradfold import errors
@@ -15,7 +16,11 @@ from gradfold._client.guard import Guard
 
 WAIT_SLICE_MS = 100  # Ctrl-C takes effect between two waits. Requests continue meanwhile.
 
-_guard_of = operator.attrgetter("_submission.guard")
+_FIRST_OPERATIONS = 16  # wait_any() looks at so many, and then at so many times as many
+
+_submission_of = operator.attrgetter("_submission")
+_guard_of = operator.attrgetter("guard")
+_slot_of = operator.attrgetter("_slot")
 
 
 class Submission[Result]:
@@ -24,7 +29,6 @@ class Submission[Result]:
     This class is separate from `Operation`, because a push continues after the program drops that.
 
     Attributes:
-        waiting: The number of threads that wait for the gf_op.
         is_collected: The outcome is in `result` or `failure`.
         is_seen: The program has got the outcome, or has cancelled the operation.
         on_seen: Is called when `is_seen` is set.
@@ -35,7 +39,6 @@ class Submission[Result]:
         self, guard: Guard, arguments: list[Struct], read_result: Callable[[CData], Result]
     ):
         self.guard = guard
-        self.waiting = 0
         self.is_collected = False
         self.is_seen = False
         self.on_seen: Callable[[Submission[Any]], None] | None = None
@@ -55,6 +58,11 @@ class Submission[Result]:
     @property
     def handle(self) -> CData:
         return self._slot[0]
+
+    @property
+    def waiting(self) -> int:
+        """The number of threads that wait for the gf_op."""
+        return sum(self in awaited for awaited in list(self.guard.awaited.values()))
 
     @property
     def done(self) -> bool:
@@ -181,6 +189,9 @@ def wait_any[Result](
 ) -> Operation[Result]:
     """Waits until any of the operations is complete or has failed.
 
+    The cost of a call grows with the place of the first complete operation, and not with the number
+    of operations behind it. So list the oldest first.
+
     Args:
         operations: Operations of one client.
         timeout: Seconds to wait, or None for no limit.
@@ -190,43 +201,52 @@ def wait_any[Result](
 
     Raises:
         TimeoutError: The timeout has expired.
-        ValueError: There is no operation, or they belong to different clients.
+        ValueError: There is no operation, or it would have to wait for different clients.
     """
-    operations = list(operations)
+    if not isinstance(operations, Collection):
+        operations = list(operations)
+    count = _FIRST_OPERATIONS
+    while count < len(operations):
+        if complete := _first_complete(list(itertools.islice(operations, count)), 0):
+            return complete
+        count *= _FIRST_OPERATIONS
+    if complete := _first_complete(list(operations), math.inf if timeout is None else timeout):
+        return complete
+    raise TimeoutError(f"no operation is complete after {timeout:g} s")
+
+
+def _first_complete[Result](
+    operations: list[Operation[Result]], timeout: float
+) -> Operation[Result] | None:
+    """Returns None after the timeout. Runs no Python code for each operation."""
     if not operations:
         raise ValueError("cannot wait for any operation: the list is empty")
-    guard, *other_guards = set(map(_guard_of, operations))
+    submissions = list(map(_submission_of, operations))
+    guard, *other_guards = set(map(_guard_of, submissions))
     if other_guards:
         raise ValueError("cannot wait for the operations: they belong to different clients")
     guard.was_interrupted = False
-    for operation in operations:  # a loop over thousands mostly finds one of the first complete
-        if operation.done:
-            return operation
-    submissions = [operation._submission for operation in operations]
-    end = time.monotonic() + (math.inf if timeout is None else timeout)
+    end = time.monotonic() + timeout
+    awaited = set(submissions)
     guard.acquire()  # if the client is closed, all its operations are complete
-    with guard.lock:
-        for submission in submissions:
-            submission.waiting += 1
     try:
-        for operation in operations:
-            if not operation._submission.handle:
-                return operation
-        handles = ffi.new("gf_op *[]", [submission.handle for submission in submissions])
-        index = ffi.new("size_t *")
+        with guard.lock:
+            guard.awaited[id(awaited)] = awaited
+        handles = list(map(operator.itemgetter(0), map(_slot_of, submissions)))
+        if not all(handles):  # a complete operation gives up its handle
+            return operations[handles.index(ffi.NULL)]
+        array, index = ffi.new("gf_op *[]", handles), ffi.new("size_t *")
         while True:
             slice_ms = math.ceil(min(max(0.0, end - time.monotonic()) * 1000, WAIT_SLICE_MS))
             with contextlib.suppress(errors.DeadlineExceeded):
-                errors.checked(lib.gf_op_wait_any_for, handles, len(handles), slice_ms, index)
+                errors.checked(lib.gf_op_wait_any_for, array, len(array), slice_ms, index)
                 return operations[int(index[0])]
             if time.monotonic() >= end:
-                break
+                return None
     except BaseException:  # a signal handler has raised it
         guard.was_interrupted = True
         raise
     finally:
         with guard.lock:
-            for submission in submissions:
-                submission.waiting -= 1
+            guard.awaited.pop(id(awaited), None)
         guard.release()
-    raise TimeoutError(f"no operation is complete after {timeout:g} s")
