@@ -1,4 +1,4 @@
-# Tests bulk.py, leaf_memory.py.
+# Tests bulk.py, leaf_memory.py, tree_levels.py.
 """A repeated call runs no Python code for each tensor, and still notices each tensor's changes."""
 
 import collections
@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import gradfold
+from gradfold._client import tree_levels, trees
 from gradfold._elastic.state_trees import SavedState, StateLoader
 
 SHAPES = [(3, 2), (), (0,), (1500,), (5000,)]  # each way in which a pull gets memory
@@ -46,6 +47,16 @@ def maker_of(kind):
     if library == "jax":
         jax = pytest.importorskip("jax")
         return lambda array: jax.numpy.asarray(array, dtype)
+    if library == "weak":
+        jax = pytest.importorskip("jax")
+        return lambda array: jax.numpy.full(array.shape, 0.0).at[...].set(array)
+    if library == "mlx":
+        mlx = pytest.importorskip("mlx.core")
+        return lambda array: mlx.array(array).astype(getattr(mlx, dtype))
+    if library == "scalar":
+        return lambda array: getattr(np, dtype)(array.max(initial=0))
+    if library == "quantized":
+        return functools.partial(gradfold.quantize, dtype=dtype)
     torch = pytest.importorskip("torch")
     wrap = torch.nn.Parameter if library == "parameter" else torch.clone
     if library == "subparameter":
@@ -63,7 +74,11 @@ def assert_same(sums, tree):
     assert list(sums) == list(tree)
     for key, leaf in tree.items():
         assert (sums[key].dtype, sums[key].shape) == (leaf.dtype, leaf.shape)
-        assert (sums[key] == leaf).all()
+        if isinstance(leaf, gradfold.Quantized):
+            np.testing.assert_allclose(sums[key], leaf, rtol=1e-6)
+        else:
+            assert (sums[key] == leaf).all()
+        assert getattr(sums[key], "weak_type", None) == getattr(leaf, "weak_type", None)
 
 
 def together(client, job, round, tree, into):
@@ -89,19 +104,21 @@ def as_a_view(client, job, round, tree, into):
         return dataclasses.replace(sums, arrays=dict(sums.arrays))
 
 
-JAX_KINDS = ["jax float32", "jax int32, jax float16"]
+JAX_KINDS = ["jax float32", "jax int32, jax float16", "jax bfloat16", "weak jax"]
+MLX_KINDS = ["mlx float32, mlx int64", "mlx bfloat16"]
 KINDS = ["numpy float32", "numpy float16, numpy int64", "numpy bfloat16"]
 KINDS += ["torch float32", "parameter bfloat16", "torch int32, numpy float64, torch bfloat16"]
 KINDS += ["subarray float32", "subparameter float32"]
-# Only `tests/run all` installs JAX.
-KINDS += [pytest.param(kinds, marks=pytest.mark.slow) for kinds in JAX_KINDS]
+KINDS += ["scalar float32, scalar int64", "quantized i8_block, numpy float32, quantized i4_block"]
+# Only `tests/run all` installs JAX and MLX.
+KINDS += [pytest.param(kinds, marks=pytest.mark.slow) for kinds in JAX_KINDS + MLX_KINDS]
 
 
 @pytest.mark.parametrize("call", [together, in_place, separately, asynchronously, as_a_view])
 @pytest.mark.parametrize("kinds", KINDS)
 def test_a_repeated_call_runs_no_python_for_each_tensor(client, name, kinds, call):
-    if "jax" in kinds and call is in_place:
-        call = together  # arrays of JAX are immutable
+    if call is in_place and any(library in kinds for library in ("jax", "mlx", "scalar")):
+        call = together  # these cannot be written
 
     def lines_with(n):
         into, sums, counts = tree_of(kinds, n, 0), [], []
@@ -117,7 +134,7 @@ def test_a_repeated_call_runs_no_python_for_each_tensor(client, name, kinds, cal
     assert lines_with(430) - lines_with(40) < 200
 
 
-@pytest.mark.parametrize("kinds", [*KINDS, pytest.param("jax bfloat16", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kinds", KINDS)
 @pytest.mark.parametrize("call", [together, asynchronously, as_a_view])
 def test_many_tiny_tensors_keep_their_values_and_types(client, name, kinds, call):
     makers = [maker_of(kind) for kind in kinds.split(", ")]
@@ -131,12 +148,101 @@ def test_many_tiny_tensors_keep_their_values_and_types(client, name, kinds, call
     job = client.create_job(name, tiny_tree(0), 1)
     for round in range(4):
         tree = tiny_tree(round)
-        if round == 3:
+        if round == 3 and "quantized" not in kinds:
             tree["t4"] = tree["t4"].T
         sums = call(client, job, round, tree, None).arrays
         assert_same(sums, tree)
         if "sub" not in kinds and "parameter" not in kinds:
             assert list(map(type, sums.values())) == list(map(type, tree.values()))
+
+
+Dense = collections.namedtuple("Dense", ["kernel", "bias"])
+
+
+def layers_of(n, start):
+    def array(i):
+        return np.full(3, start + i, np.float32)
+
+    def layer(i):
+        norm = collections.OrderedDict(scale=array(i + 1), bias=None)
+        return {"dense": Dense(array(i), array(-i)), "norm": norm, "more": [(array(2 * i),), {}]}
+
+    return {"params": {f"layer{i}": layer(i) for i in range(n)}, "count": array(0)}
+
+
+@pytest.mark.parametrize("call", [together, in_place, asynchronously])
+def test_a_repeated_call_runs_no_python_for_each_container(client, name, call):
+    def lines_with(n):
+        into, sums, counts = layers_of(n, 0), [], []
+        into["params"] = dict(reversed(into["params"].items()))
+        job = client.create_job(f"{name}-{n}", into, 1)
+        for round in range(3):
+            tree = layers_of(n, round + 1)
+            counts.append(
+                lines_run_by(lambda *a: sums.append(call(*a)), client, job, round, tree, into)
+            )
+            np.testing.assert_equal(dict(sums.pop().arrays), tree)
+        return min(counts)
+
+    assert lines_with(200) - lines_with(20) < 100
+
+
+def random_tree(generator, depth):
+    kind = generator.choice([dict, collections.OrderedDict, list, tuple, Dense])
+    size = 2 if kind is Dense else generator.randrange(4)
+    children = [
+        random_tree(generator, depth - 1)
+        if depth and generator.random() < 0.7
+        else generator.choice([None, generator.random(), generator.random()])
+        for _ in range(size)
+    ]
+    if kind in (dict, collections.OrderedDict):
+        return kind(zip(generator.sample("abcd", size), children))
+    return Dense(*children) if kind is Dense else kind(children)
+
+
+def changed_trees(tree):
+    """Yields each tree that differs from this one in one place."""
+    yield from (None, 0.5, [tree], {})
+    container = trees.open_container(tree)
+    if container is None:
+        return
+    children = container.children
+    yield list(children.values())
+    if container.kind == "dict":
+        yield container.rebuild(dict(reversed(children.items())))
+        yield container.rebuild({key.upper(): child for key, child in children.items()})
+    if not isinstance(tree, Dense):
+        yield container.rebuild(children | {"e": 1.0})
+    for key, child in children.items():
+        for changed in changed_trees(child):
+            yield container.rebuild(children | {key: changed})
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_known_structure_fits_only_its_own_trees_and_rebuilds_them(seed):
+    tree = random_tree(random.Random(seed), 4)
+    leaves, structure = trees.flatten(tree)
+    levels = tree_levels.levels_of(structure)
+    assert levels.flatten(tree) == leaves
+    assert repr(levels.unflatten(leaves)) == repr(tree)
+    for other in changed_trees(tree):
+        other_leaves, other_structure = trees.flatten(other)
+        assert levels.flatten(other) == (other_leaves if other_structure == structure else None)
+
+
+def test_a_later_tree_with_other_containers_reaches_the_same_nodes(client, name):
+    job = client.create_job(name, layers_of(20, 0), 1)
+    for round in range(6):
+        tree = layers_of(20, round)
+        layer = tree["params"]["layer7"]
+        if round == 2:
+            layer["norm"].move_to_end("scale")
+            layer["dense"] = {"bias": layer["dense"].bias, "kernel": layer["dense"].kernel}
+        if round == 4:
+            tree["params"]["layer7"] = collections.defaultdict(list, reversed(layer.items()))
+        assert repr(together(client, job, round, tree, None).arrays) == repr(tree)
+        np.testing.assert_equal(client.pull(job, round).arrays, layers_of(20, round))
 
 
 def test_a_push_of_one_tensor_runs_no_python_for_the_other_nodes(client, name):
@@ -165,6 +271,40 @@ def test_a_state_whose_arrays_overlap_in_any_way_is_loaded(seed):
     saved = SavedState(wanted)
     StateLoader(saved.arrays).load(state, saved.definition)
     np.testing.assert_equal(state, wanted)
+
+
+def test_wait_any_runs_no_python_for_each_operation(client, name):
+    job = client.create_job(name, {"w": 0.0}, 2)
+    pulls = [client.pull_async(job, 0) for _ in range(600)]
+
+    def in_vain(operations):
+        with pytest.raises(TimeoutError):
+            gradfold.wait_any(operations, timeout=0)
+
+    assert lines_run_by(in_vain, pulls) - lines_run_by(in_vain, pulls[:300]) < 50
+    client.close_round(job, 0)
+    for pull in pulls:
+        pull.wait()
+
+
+@pytest.mark.parametrize("waiting", [0, 3, 40, 300])
+def test_wait_any_looks_at_few_operations_behind_the_first_complete_one(client, name, waiting):
+    looked_at = []
+
+    class Watched(list):
+        def __iter__(self):
+            for operation in super().__iter__():
+                looked_at.append(operation)
+                yield operation
+
+    job = client.create_job(name, {"w": 0.0}, 1)
+    pulls = [client.pull_async(job, 0) for _ in range(waiting)]
+    pushes = [client.push_async(job, 0, 0, i, {"w": 1.0}) for i in range(2)]
+    gradfold.wait_any(pushes[:1])
+    assert gradfold.wait_any(Watched(pulls + pushes * 10_000)) is pushes[0]
+    assert len(looked_at) <= 20 * (waiting + 1)
+    client.push(job, 0, 0, 2, final=True)
+    assert [pull.wait()["w"] for pull in pulls] == [2] * waiting
 
 
 @pytest.mark.parametrize("expected", [0, 2])
@@ -270,6 +410,69 @@ def test_a_later_tensor_cannot_lose_the_memory_that_a_pull_will_write(client, na
     client.push(job, 2, 0, 0, {"w": make(SQUARE)}, final=True)
     pull.wait()
     assert target.tolist() == SQUARE.tolist()
+
+
+def test_a_later_quantized_array_is_checked_and_a_sum_keeps_its_own_memory(client, name):
+    small = gradfold.quantize(127 * SQUARE / 3)
+    job = job_after_two_rounds(client, name, lambda _: gradfold.quantize(small))
+    first, second = client.pull(job, 1)["w"], client.pull(job, 1)["w"]
+    second.memory[:] = 0
+    assert vars(first).keys() == vars(small).keys() and bytes(first.memory) == bytes(small.memory)
+    with pytest.raises(gradfold.ShapeMismatch):
+        client.push(job, 2, 0, 0, {"w": gradfold.quantize(SQUARE.ravel())})
+    with pytest.raises(gradfold.BufferMismatch):
+        client.pull(job, 1, {"w": gradfold.Quantized((2, 2), dtype="i4_block")})
+    second.memory.flags.writeable = False
+    with pytest.raises(ValueError, match="read-only"):
+        client.pull(job, 1, {"w": second})
+
+
+@pytest.mark.slow
+def test_a_later_bfloat16_of_jax_is_pushed_by_its_values(client, name):
+    jax = pytest.importorskip("jax")
+    from jax.experimental.layout import Format, Layout
+
+    array = jax.numpy.asarray(np.arange(2**20).reshape(1024, 1024) % 251, "bfloat16")
+    by_columns = jax.device_put(array, Format(Layout((1, 0)), array.sharding))
+    still_computed = functools.partial(
+        jax.jit(lambda x, one: x @ one), array, np.eye(1024, dtype=array.dtype)
+    )
+    job = client.create_job(name, {"w": array}, 1)
+    forms = [array, array, still_computed, by_columns, by_columns, array, array]
+    for round, form in enumerate(forms):
+        tree = {"w": form() if callable(form) else form}
+        assert_same(together(client, job, round, tree, None).arrays, {"w": array})
+    array.delete()
+    with pytest.raises(RuntimeError, match="deleted"):
+        client.push(job, len(forms), 0, 0, {"w": array})
+
+
+def lines_of_pushes_from_a_gpu(address, name, n):
+    with gradfold.connect(address) as client:
+        sums, counts = [], []
+        job = client.create_job(name, tree_of("torch float32, parameter bfloat16", n, 0), 1)
+        for round in range(4):
+            tree = tree_of("torch float32, parameter bfloat16", n, round)
+            on_gpu = {key: tensor.to("cuda") for key, tensor in tree.items()}
+            if round == 3:
+                on_gpu["t0"] = (-on_gpu["t0"])._neg_view()
+            counts.append(
+                lines_run_by(lambda *a: sums.append(together(*a)), client, job, round, on_gpu, None)
+            )
+            assert_same(sums.pop().arrays, tree)
+        return min(counts)
+
+
+@pytest.mark.slow
+@pytest.mark.gpu
+def test_a_repeated_push_from_a_gpu_runs_no_python_for_each_tensor(address, name):
+    pytest.importorskip("torch")
+    import gpus
+
+    many, few = (
+        gpus.call(lines_of_pushes_from_a_gpu, address, f"{name}-{n}", n) for n in (430, 40)
+    )
+    assert many - few < 200
 
 
 def test_a_pull_into_a_negated_view_is_refused(client, name):

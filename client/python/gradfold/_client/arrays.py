@@ -17,13 +17,11 @@ from gradfold._client.dtypes import DTYPES, NAME_OF_NUMPY, NUMPY, QUANTIZED
 from gradfold._client.ffi import NO_TIMEOUT, Struct
 from gradfold._client.guard import Owned
 from gradfold._client.leaves import LeafType
-from gradfold._client.quantization import Quantized
+from gradfold._client.quantization import Quantized, Wrapper
 
 Key = int | str  # the id or the name of a node
 
 Array = NDArray[Any] | Quantized
-
-_TYPESTRS = {name: dtype.str for name, dtype in NUMPY.items()}
 
 
 # -- Checks and conversions -----------------------------------------------------------------------
@@ -133,6 +131,13 @@ def bytes_of(shape: tuple[int, ...], dtype: str) -> int:
     return math.prod(shape) * NUMPY[dtype].itemsize
 
 
+def memory_kind(shape: tuple[int, ...], dtype: str) -> tuple[tuple[int, ...], np.dtype[Any]]:
+    """Returns the shape and the dtype that `memory_of()` an array has."""
+    if dtype in QUANTIZED:
+        return (Quantized.bytes_of(shape, dtype),), np.dtype(np.uint8)
+    return shape, NUMPY[dtype]
+
+
 def memory_of(array: Array) -> NDArray[Any]:
     return array.memory if isinstance(array, Quantized) else array
 
@@ -183,15 +188,13 @@ class Lender:
     """Makes arrays of some shapes and dtypes in memory of the library."""
 
     def __init__(self, kinds: Sequence[tuple[tuple[int, ...], str]]):
-        self._quantized = {i: kind for i, kind in enumerate(kinds) if kind[1] in QUANTIZED}
+        self._wrapper = Wrapper(kinds)
         self._interfaces = [
-            {"version": 3, "shape": (bytes_of(shape, dtype),), "typestr": "|u1"}
-            if dtype in QUANTIZED
-            else {"version": 3, "shape": shape, "typestr": _TYPESTRS[dtype]}
-            for shape, dtype in kinds
+            {"version": 3, "shape": shape, "typestr": dtype.str}
+            for shape, dtype in itertools.starmap(memory_kind, kinds)
         ]
 
-    def lend(self, owner: Owned, addresses: Iterable[int], readonly: bool) -> list[Array]:
+    def lend(self, owner: Owned, addresses: Iterable[int], readonly: bool) -> Sequence[Array]:
         repeat = itertools.repeat
         interfaces = list(map(dict.copy, self._interfaces))
         bulk.run(
@@ -200,7 +203,4 @@ class Lender:
         memories = list(map(object.__new__, repeat(Lent, len(interfaces))))
         bulk.run(map(setattr, memories, repeat("owner"), repeat(owner)))
         bulk.run(map(setattr, memories, repeat("__array_interface__"), interfaces))
-        lent: list[Any] = list(map(np.asarray, memories))
-        for index, (shape, dtype) in self._quantized.items():
-            lent[index] = Quantized(shape, lent[index], dtype)
-        return lent
+        return self._wrapper.wrap(list(map(np.asarray, memories)))

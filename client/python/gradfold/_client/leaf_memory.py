@@ -1,6 +1,6 @@
 """Finds the memory of leaves that are like those of an earlier call, which has checked them.
 
-For arrays of NumPy and JAX, and tensors of PyTorch on the CPU, no Python code runs for each leaf.
+For quantized arrays, and those of NumPy, PyTorch, JAX and MLX, no Python code runs for each leaf.
 This module refuses nothing: if a leaf is unusual, its caller checks all leaves again.
 """
 
@@ -19,12 +19,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradfold._client import arrays, bulk
+from gradfold._client.leaves import library_of_bfloat16
+from gradfold._client.quantization import Quantized
 
 _JOINED_BYTES_MAX = 1024  # on average. A copy of such an array costs less than its address
 _JOINED_COUNT_MIN = 16
 _shape_of = operator.attrgetter("shape")
 _dtype_of = operator.attrgetter("dtype")
 _is_on_cpu = operator.attrgetter("is_cpu")
+_memory_of_quantized = operator.attrgetter("memory")
 
 
 class Use(enum.Enum):
@@ -98,14 +101,62 @@ class _OfNumpy(_Finder):
         return Memory(bulk.packed(self._offsets + bulk.addresses_of([joined])[0]), joined)
 
 
-class _OfJax(_OfNumpy):
+class _OfQuantized(_Finder):
+    def _memory_of(self, leaves: Sequence[Any], use: Use) -> Memory | None:
+        memories = list(map(_memory_of_quantized, leaves))
+        try:
+            return Memory(bulk.addresses_of(memories, use is Use.WRITE), memories)
+        except ValueError:  # the memory is strided or read-only
+            return None
+
+
+class _OfBuffers(_OfNumpy):
+    """For leaves that NumPy converts without Python code, such as its own scalars."""
+
+    def _memory_of(self, leaves: Sequence[Any], use: Use) -> Memory | None:
+        return super()._memory_of(list(map(np.asarray, leaves)), use)
+
+
+class _OfMlxBfloat16(_OfBuffers):
+    def _memory_of(self, leaves: Sequence[Any], use: Use) -> Memory | None:
+        mlx = sys.modules["mlx.core"]
+        bits = list(map(mlx.array.view, leaves, itertools.repeat(mlx.uint16)))
+        mlx.eval(bits)
+        return super()._memory_of(bits, use)
+
+
+class _OfJax(_OfBuffers):
     """JAX's own `dtype` and `shape` are written in Python."""
 
     dtype_of = operator.attrgetter("aval.dtype", "aval.weak_type")
     shape_of = operator.attrgetter("aval.shape")
 
+
+class _OfJaxBfloat16(_Finder):
+    """Asks JAX for the addresses, because it converts bfloat16 for NumPy in Python.
+
+    An address says nothing about the order of the elements. Their layout is compared under its
+    private name, because the public `format` is written in Python.
+    """
+
+    dtype_of = operator.attrgetter("aval.dtype", "aval.weak_type", "_pjrt_layout")
+    shape_of = _OfJax.shape_of
+
+    @staticmethod
+    def takes(leaf: Any) -> bool:
+        """Returns True if the array has one buffer on the CPU, in the order of C."""
+        if leaf.dtype.name != "bfloat16" or not hasattr(leaf, "_pjrt_layout"):
+            return False
+        if [device.platform for device in leaf.devices()] != ["cpu"]:
+            return False
+        return bool(leaf.format.layout.major_to_minor == tuple(range(leaf.ndim)))
+
     def _memory_of(self, leaves: Sequence[Any], use: Use) -> Memory | None:
-        return super()._memory_of(list(map(np.asarray, leaves)), use)
+        array = type(leaves[0])
+        if set(map(array.platform, leaves)) != {"cpu"}:
+            return None
+        bulk.run(map(array.block_until_ready, leaves))
+        return Memory(bulk.packed(list(map(array.unsafe_buffer_pointer, leaves))), leaves)
 
 
 def _forbid_resizing(storages: list[Any]) -> None:
@@ -119,8 +170,12 @@ def _forbid_resizing(storages: list[Any]) -> None:
 class _OfTorch(_Finder):
     def _memory_of(self, leaves: Sequence[Any], use: Use) -> Memory | None:
         tensor = sys.modules["torch"].Tensor
-        if not all(map(_is_on_cpu, leaves)) or any(map(tensor.is_neg, leaves)):
+        if any(map(tensor.is_neg, leaves)):
             return None
+        if not all(map(_is_on_cpu, leaves)):
+            if use is Use.WRITE:
+                return None
+            leaves = list(map(tensor.cpu, map(tensor.detach, leaves)))
         if not all(map(tensor.is_contiguous, leaves)):
             if use is Use.WRITE:
                 return None
@@ -150,18 +205,32 @@ def _inherits(leaf_type: type, base: type, names: Sequence[str]) -> bool:
 
 
 @functools.lru_cache(maxsize=64)
-def _finder_for(leaf_type: type) -> type[_Finder] | None:
-    torch, jax, masked = map(sys.modules.get, ("torch", "jax", "numpy.ma"))
+def _finder_for_type(leaf_type: type) -> type[_Finder] | None:
+    torch, jax, mlx, masked = map(sys.modules.get, ("torch", "jax", "mlx.core", "numpy.ma"))
     if masked is not None and issubclass(leaf_type, masked.MaskedArray):
         return None
     if _inherits(leaf_type, np.ndarray, _OF_NDARRAY):
         return _OfNumpy
+    if leaf_type is Quantized:
+        return _OfQuantized
+    if issubclass(leaf_type, np.generic) or (mlx is not None and leaf_type is mlx.array):
+        return _OfBuffers
     if jax is not None and issubclass(leaf_type, jax.Array):
         return _OfJax
     if torch is None:
         return None
     base = torch.nn.Parameter if issubclass(leaf_type, torch.nn.Parameter) else torch.Tensor
     return _OfTorch if _inherits(leaf_type, base, _OF_TENSOR) else None
+
+
+def _finder_for(leaf: Any) -> type[_Finder] | None:
+    leaf_type: type = type(leaf)
+    finder = _finder_for_type(leaf_type)
+    if finder is _OfJax and _OfJaxBfloat16.takes(leaf):
+        return _OfJaxBfloat16
+    if finder is _OfBuffers and library_of_bfloat16(leaf.dtype) == "mlx":
+        return _OfMlxBfloat16
+    return finder
 
 
 class KnownLeaves:
@@ -174,8 +243,7 @@ class KnownLeaves:
     def __init__(self, leaves: list[Any], converted: Container[int] = ()):
         self._types = list(map(type, leaves))
         self._groups = bulk.Groups(
-            None if place in converted else _finder_for(leaf_type)
-            for place, leaf_type in enumerate(self._types)
+            None if place in converted else _finder_for(leaf) for place, leaf in enumerate(leaves)
         )
         self._finders = [
             None if finder is None else finder(members)

@@ -4,7 +4,6 @@ This module imports no framework. A program that has an array of one has importe
 """
 
 import sys
-from collections.abc import Collection
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -38,13 +37,6 @@ def is_array(leaf: object) -> bool:
         or is_instance(leaf, "jax", "Array")
         or is_instance(leaf, "mlx.core", "array")
     )
-
-
-def are_arrays(values: Collection[object]) -> bool:
-    """Returns True if all values are arrays. It asks `is_array()` once for each type."""
-    if set(map(type, values)) <= {np.ndarray}:
-        return True
-    return all(map(is_array, dict(zip(map(type, values), values)).values()))
 
 
 def refuse_masked(leaf: object, what: str) -> None:

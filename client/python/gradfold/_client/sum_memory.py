@@ -21,9 +21,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gradfold._client import bulk
-from gradfold._client.dtypes import NUMPY
+from gradfold._client import arrays, bulk
+from gradfold._client.dtypes import NUMPY, QUANTIZED
 from gradfold._client.job import Node, Part
+from gradfold._client.quantization import Wrapper
 
 _BLOCK_BYTES_MAX = 8192  # a sum of more bytes gets a lease
 _PARTS_MAX = 8  # that have spare memory
@@ -111,6 +112,7 @@ class SparesOfClient:
 
 
 SparesGetter = Callable[[], Spares]  # is called only for large sums
+_Kind = tuple[tuple[int, ...], np.dtype[Any]]  # the shape and the dtype of a sum's memory
 _Sums = tuple[Sequence[NDArray[Any]], memoryview]  # arrays, and their addresses as a C array
 
 
@@ -122,7 +124,7 @@ def new_rows(
     Their number varies between pulls, so the memory has one of four sizes for each power of two.
     """
     dtype = NUMPY[node.dtype]
-    needed = math.prod(shape) * dtype.itemsize
+    needed = _bytes_of(shape, dtype)
     if needed <= _BLOCK_BYTES_MAX:
         return np.empty(shape, dtype)
     unit = 1 << (needed.bit_length() - 3)
@@ -134,9 +136,8 @@ def new_rows(
 class _Singles:
     """Makes small sums that have an array of their own."""
 
-    def __init__(self, nodes: Sequence[Node]):
-        self._shapes = [node.shape for node in nodes]
-        self._dtypes = [NUMPY[node.dtype] for node in nodes]
+    def __init__(self, kinds: Sequence[_Kind]):
+        self._shapes, self._dtypes = zip(*kinds)
 
     def make(self, spares: SparesGetter) -> _Sums:
         sums = list(map(np.empty, self._shapes, self._dtypes))
@@ -146,11 +147,10 @@ class _Singles:
 class _Leased:
     """Makes large sums."""
 
-    def __init__(self, nodes: Sequence[Node], ids: Sequence[int]):
+    def __init__(self, kinds: Sequence[_Kind], ids: Sequence[int]):
         self._ids = ids
-        self._shapes = [node.shape for node in nodes]
-        self._dtypes = [NUMPY[node.dtype] for node in nodes]
-        self._sizes = list(map(_bytes_of, nodes))
+        self._shapes, self._dtypes = zip(*kinds)
+        self._sizes = list(itertools.starmap(_bytes_of, kinds))
         self._lease_types = list(map(_lease_type, self._sizes))
 
     def make(self, spares: SparesGetter) -> _Sums:
@@ -160,21 +160,21 @@ class _Leased:
 
 
 class _Rows:
-    """Makes tiny sums as the rows of blocks. Nodes of one shape and dtype must be neighbors."""
+    """Makes tiny sums as the rows of blocks. Sums of one shape and dtype must be neighbors."""
 
-    def __init__(self, nodes: Sequence[Node]):
+    def __init__(self, kinds: Sequence[_Kind]):
         self._shapes: list[tuple[int, ...]] = []
         self._dtypes: list[Any] = []
         self._rows: list[int] = []  # of each block
         offsets: list[int] = []  # of each row in its block
-        for (shape, dtype), group in itertools.groupby(nodes, _kind_of):
+        for (shape, dtype), group in itertools.groupby(kinds):
             alike = list(group)
-            row_bytes = _bytes_of(alike[0])
+            row_bytes = _bytes_of(shape, dtype)
             rows_max = _BLOCK_BYTES_MAX // row_bytes
             for first in range(0, len(alike), rows_max):
                 rows = min(rows_max, len(alike) - first)
                 self._shapes.append((rows, *shape))
-                self._dtypes.append(NUMPY[dtype])
+                self._dtypes.append(dtype)
                 self._rows.append(rows)
                 offsets += range(0, rows * row_bytes, row_bytes)
         self._offsets = np.array(offsets, np.uintp)
@@ -185,41 +185,46 @@ class _Rows:
         return list(itertools.chain.from_iterable(blocks)), bulk.packed(addresses + self._offsets)
 
 
-def _kind_of(node: Node) -> tuple[tuple[int, ...], str]:
-    return node.shape, node.dtype
-
-
-def _bytes_of(node: Node) -> int:
-    return math.prod(node.shape) * NUMPY[node.dtype].itemsize
+def _bytes_of(shape: tuple[int, ...], dtype: np.dtype[Any]) -> int:
+    return math.prod(shape) * dtype.itemsize
 
 
 class SumMaker:
-    """Makes an uninitialized array for each of some nodes, none of which may be quantized."""
+    """Makes an uninitialized array for each of some nodes."""
 
     def __init__(self, ids: Sequence[int], nodes: Sequence[Node]):
+        of_nodes = [(node.shape, node.dtype) for node in nodes]
+        self._wrapper = Wrapper(of_nodes)
+        kinds = list(itertools.starmap(arrays.memory_kind, of_nodes))
         large, single, rows = [], [], []
-        for (shape, _), places in bulk.Groups(map(_kind_of, nodes)).places.items():
-            sum_bytes = _bytes_of(nodes[places[0]])
+        for (shape, dtype), places in bulk.Groups(of_nodes).places.items():
+            sum_bytes = arrays.bytes_of(shape, dtype)
             if sum_bytes > _BLOCK_BYTES_MAX:
                 large += places
+            elif dtype in QUANTIZED:  # the scales of a row would not be aligned
+                single += places
             elif len(places) == 1 or not shape or sum_bytes == 0:  # a row would be no array
                 single += places
             else:
                 rows += places
         self._makers: list[_Leased | _Singles | _Rows] = []
         if large:
-            self._makers.append(_Leased([nodes[i] for i in large], [ids[i] for i in large]))
+            self._makers.append(_Leased([kinds[i] for i in large], [ids[i] for i in large]))
         if single:
-            self._makers.append(_Singles([nodes[i] for i in single]))
+            self._makers.append(_Singles([kinds[i] for i in single]))
         if rows:
-            self._makers.append(_Rows([nodes[i] for i in rows]))
+            self._makers.append(_Rows([kinds[i] for i in rows]))
         made_order = large + single + rows
         indices = sorted(range(len(made_order)), key=made_order.__getitem__)
         self._in_order = operator.itemgetter(*indices) if indices != sorted(indices) else None
         self._indices = np.array(indices, np.intp)
 
-    def make(self, spares: SparesGetter) -> _Sums:
+    def make(self, spares: SparesGetter) -> tuple[Sequence[arrays.Array], memoryview]:
         """Returns the arrays in the order of the nodes, and their addresses."""
+        memories, addresses = self._make_memories(spares)
+        return self._wrapper.wrap(memories), addresses
+
+    def _make_memories(self, spares: SparesGetter) -> _Sums:
         if len(self._makers) == 1 and self._in_order is None:
             return self._makers[0].make(spares)
         made = [maker.make(spares) for maker in self._makers]

@@ -6,6 +6,7 @@ a sum is a NumPy array.
 
 import functools
 import itertools
+import operator
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -22,6 +23,7 @@ from gradfold._client.leaves import LeafType
 Libraries = Mapping[int, str]  # the `LeafType.library` for the id of a node
 
 _NUMPY_OR_PYTHON = ("numpy", "scalar", "number")
+_JAX = ("jax", "weak")
 _JAX_BATCH_MIN = 16  # fewer sums do not repay a compilation
 _JAX_BATCH_MAX = 512  # keeps the time of a compilation linear in the sums
 
@@ -87,29 +89,18 @@ class Converter:
 
 
 @functools.cache
-def _jax_identity() -> Any:
-    return sys.modules["jax"].jit(lambda arrays: arrays)
-
-
-def _to_jax(sums: Sequence[NDArray[Any]]) -> list[Any]:
+def _jax_converter(library: str) -> Any:
     """Only a compiled function takes many arrays without Python code for each."""
-    batches = (list(sums[i : i + _JAX_BATCH_MAX]) for i in range(0, len(sums), _JAX_BATCH_MAX))
-    return list(itertools.chain.from_iterable(map(_jax_identity(), batches)))
+    leaf_type = LeafType(library)
+    return sys.modules["jax"].jit(lambda sums: [leaves.from_numpy(s, leaf_type) for s in sums])
 
 
-def _convert_alike(
-    sums: Sequence[Any], nodes: Sequence[Node], library: str | None, dtype: str, is_repeated: bool
-) -> Sequence[Any]:
-    """For NumPy and PyTorch, and for JAX from the second call, no Python code runs for each sum."""
-    if library is None or dtype in QUANTIZED:
-        return sums
-    is_worth_compiling = is_repeated and len(sums) >= _JAX_BATCH_MIN
-    if library == "numpy" or (library == "jax" and is_worth_compiling):
-        numpy_dtype = _convert(sums[0], nodes[0], "numpy").dtype
-        sums = list(map(np.ndarray.view, sums, itertools.repeat(numpy_dtype)))
-        return _to_jax(sums) if library == "jax" and leaves.jax_has(numpy_dtype) else sums
-    if library != "torch":
-        return list(map(_convert, sums, nodes, itertools.repeat(library)))
+def _to_jax(sums: Sequence[NDArray[Any]], library: str) -> list[Any]:
+    batches = map(list, itertools.batched(sums, _JAX_BATCH_MAX, strict=False))
+    return list(itertools.chain.from_iterable(map(_jax_converter(library), batches)))
+
+
+def _to_torch(sums: Sequence[NDArray[Any]], dtype: str) -> list[Any]:
     if not sums[0].flags.writeable:  # PyTorch has no read-only tensors
         sums = list(map(np.ndarray.copy, sums))
     torch = sys.modules["torch"]
@@ -119,11 +110,40 @@ def _convert_alike(
     return list(map(torch.Tensor.view, bits, itertools.repeat(torch.bfloat16)))
 
 
+def _to_mlx(sums: Sequence[NDArray[Any]], dtype: str) -> list[Any]:
+    mlx = sys.modules["mlx.core"]
+    stored_as = getattr(mlx, DTYPES[dtype].stored_as)  # MLX 0.32 would make float32 of float64
+    arrays = map(mlx.array, sums, itertools.repeat(stored_as))
+    if dtype != "bf16":
+        return list(arrays)
+    return list(map(mlx.array.view, arrays, itertools.repeat(mlx.bfloat16)))
+
+
+def _convert_alike(
+    sums: Sequence[Any], nodes: Sequence[Node], library: str | None, dtype: str, is_repeated: bool
+) -> Sequence[Any]:
+    """Runs Python code for each sum only for numbers, and for JAX until a compilation pays."""
+    if library is None or dtype in QUANTIZED:
+        return sums
+    if library == "torch":
+        return _to_torch(sums, dtype)
+    if library == "mlx":
+        return _to_mlx(sums, dtype)
+    is_jax, is_worth_compiling = library in _JAX, is_repeated and len(sums) >= _JAX_BATCH_MIN
+    if library == "number" or (is_jax and not is_worth_compiling):
+        return list(map(_convert, sums, nodes, itertools.repeat(library)))
+    numpy_dtype = _convert(sums[0], nodes[0], "numpy").dtype
+    sums = list(map(np.ndarray.view, sums, itertools.repeat(numpy_dtype)))
+    if library == "scalar":  # an array with dimensions stays an array
+        return list(map(operator.getitem, sums, itertools.repeat(())))
+    return _to_jax(sums, library) if is_jax and leaves.jax_has(numpy_dtype) else sums
+
+
 def _convert(array: NDArray[Any], node: Node, library: str) -> Any:
     """Returns a sum as an array of the library, or unchanged if the library would lose bits."""
-    if library in ("scalar", "number") and node.shape:  # the server has refused that push
+    if library == "number" and node.shape:  # the server has refused that push
         return array
-    if library in ("jax", "weak") and not leaves.jax_has(array.dtype):
+    if library in _JAX and not leaves.jax_has(array.dtype):
         return array
     dtype = DTYPES[node.dtype]
     return leaves.from_numpy(array, LeafType(library, "" if dtype.is_in_numpy else dtype.long_name))

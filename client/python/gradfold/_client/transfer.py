@@ -20,9 +20,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gradfold import errors
-from gradfold._client import arrays, leaf_memory, rows, sum_types, trees
+from gradfold._client import arrays, leaf_memory, rows, sum_types, tree_levels, trees
 from gradfold._client.arrays import Array, JobAndPart, Key, milliseconds, unsigned
-from gradfold._client.dtypes import QUANTIZED
 from gradfold._client.ffi import CODES, ROUND_STATES, CData, Struct, ffi, lib, to_str
 from gradfold._client.guard import Guard, Owned
 from gradfold._client.job import Job, Node
@@ -30,7 +29,6 @@ from gradfold._client.leaf_memory import KnownLeaves, Memory, Use
 from gradfold._client.leaves import (
     LeafType,
     any_to_numpy,
-    are_arrays,
     is_instance,
     refuse_masked,
     refuse_sparse,
@@ -45,6 +43,7 @@ NO_SCALARS: Scalars = {}
 WEIGHT_MAX = 2**24
 
 _CACHED_LEAVES_MAX = 2**16  # the number of leaves in all cached layouts of a client
+_LEVELS_LEAVES_MIN = 32  # a smaller tree is flattened faster without `tree_levels`
 _KEY_TYPES = (str, int, np.integer)
 _POINTER_BYTES = ffi.sizeof("void *")
 _COUNT_BYTES = ffi.sizeof("uint32_t")
@@ -129,25 +128,30 @@ def _are_pairs(items: Sequence[Any]) -> bool:
     return _are_all(map(operator.itemgetter(0), items), _KEY_TYPES)
 
 
-def flatten_tensors(tensors: Tree) -> tuple[list[Any], Structure]:
+_Flatten = Callable[[Tree], tuple[list[Any], Structure | None]]
+
+
+def flatten_tensors(
+    tensors: Tree, flatten: _Flatten = trees.flatten
+) -> tuple[list[Any], Structure]:
     """Flattens the argument `tensors` of a push: a tree, or (key, array) pairs."""
-    if type(tensors) is dict and are_arrays(tensors.values()):  # the usual case
+    if type(tensors) is dict and trees.are_leaves(tensors.values()):  # the usual case
         return list(tensors.values()), Structure(tuple(tensors))
     tensors = trees.as_container(tensors, "tensors")
     if type(tensors) in (list, tuple) and _are_pairs(tensors):
         keys = tuple(map(operator.itemgetter(0), tensors))
         return list(map(operator.itemgetter(1), tensors)), Structure(keys, rebuild=_build_pairs)
-    leaves, structure = trees.flatten(tensors)
+    leaves, structure = flatten(tensors)
     assert structure is not None
     return leaves, structure
 
 
-def flatten_into(into: Tree) -> tuple[list[Any] | None, Structure]:
+def flatten_into(into: Tree, flatten: _Flatten) -> tuple[list[Any] | None, Structure]:
     """Flattens the argument `into` of a pull. A list of keys has no leaves: it returns None."""
     into = trees.as_container(into, "into")
     if isinstance(into, (list, tuple)) and _are_all(into, _KEY_TYPES):
         return None, Structure(tuple(dict.fromkeys(into)))
-    leaves, structure = trees.flatten(into)
+    leaves, structure = flatten(into)
     assert structure is not None
     return leaves, structure
 
@@ -252,6 +256,18 @@ class Layout:
 
     def _title(self, index: int) -> str:
         return f"node {self.nodes[index].name or self.ids[index]!r}"
+
+    @functools.cached_property
+    def levels(self) -> tree_levels.Levels | None:
+        """None unless the tree is large and nested."""
+        if not self.structure.children or len(self.ids) < _LEVELS_LEAVES_MIN:
+            return None
+        return tree_levels.levels_of(self.structure)
+
+    def unflatten(self, leaves: Sequence[Any]) -> Tree:
+        if self.levels is None:
+            return trees.unflatten(self.structure, leaves)
+        return self.levels.unflatten(leaves)
 
     def without(self, places: tuple[int, ...]) -> Layout:
         """Returns a flat layout of the leaves that are not at these places."""
@@ -389,17 +405,11 @@ class Layout:
         return _Table(entries)
 
     @functools.cached_property
-    def _sum_maker(self) -> SumMaker | None:
-        """None if a node is quantized."""
-        if any(node.dtype in QUANTIZED for node in self.nodes):
-            return None
+    def _sum_maker(self) -> SumMaker:
         return SumMaker(self.ids, self.nodes)
 
     def new_sums(self, spares: SparesGetter) -> tuple[Sequence[Array], CData]:
         """Returns an uninitialized array for each node, and the gf_gradient of each."""
-        if self._sum_maker is None:
-            fresh = [arrays.empty(node.shape, node.dtype) for node in self.nodes]
-            return fresh, self.gradients.with_addresses(leaf_memory.of_arrays(fresh).addresses)
         sums, addresses = self._sum_maker.make(spares)
         return sums, self.gradients.with_addresses(addresses)
 
@@ -407,7 +417,7 @@ class Layout:
     def _lender(self) -> arrays.Lender:
         return arrays.Lender([(node.shape, node.dtype) for node in self.nodes])
 
-    def views(self, owner: Owned, entries: CData) -> list[Array]:
+    def views(self, owner: Owned, entries: CData) -> Sequence[Array]:
         """Returns a read-only array for the memory of each gf_gradient."""
         addresses = memoryview(ffi.buffer(entries)).cast("P")[_GRADIENT_ADDRESSES]
         return self._lender.lend(owner, addresses, readonly=True)
@@ -493,6 +503,20 @@ class Layouts:
     def __init__(self) -> None:
         self._layouts: dict[tuple[int, Structure], Layout] = {}
         self._leaves = 0
+        self._latest_nested: dict[tuple[Use, tuple[Any, ...]], Layout] = {}  # by the root's keys
+
+    def flatten(self, job: Job, use: Use, tree: Tree) -> tuple[list[Any], Structure | None]:
+        """Like `trees.flatten()`, but first tries the latest structure that had the same root."""
+        root = trees.open_container(tree)
+        assert root is not None
+        key = use, tuple(root.children)
+        latest = self._latest_nested.get(key)
+        if latest and latest.levels and (leaves := latest.levels.flatten(tree)):
+            return leaves, latest.structure
+        leaves, structure = trees.flatten(tree)
+        if structure and structure.children:
+            self._latest_nested[key] = self.get(job, structure)
+        return leaves, structure
 
     def get(self, job: Job, structure: Structure) -> Layout:
         key = id(job.nodes), structure
@@ -500,7 +524,7 @@ class Layouts:
         if layout is None:
             layout = Layout(job, structure)
             if self._leaves > _CACHED_LEAVES_MAX:
-                self._layouts, self._leaves = {}, 0
+                self._layouts, self._leaves, self._latest_nested = {}, 0, {}
             self._layouts[key] = layout
             self._leaves += len(layout.ids)
         return layout
@@ -666,7 +690,6 @@ class Pull:
 
     def result(self, result: CData, guard: Guard) -> PullResult:
         """Makes trees from a gf_pull_result, and takes its view."""
-        structure = self._layout.structure
         entries, sums = self._entries, self._sums
         if self.arguments.pointer.view:
             owner = Owned(guard, ffi.new("gf_view **", result.view), lib.gf_view_free)
@@ -677,8 +700,8 @@ class Pull:
         return PullResult(
             result.round,
             ROUND_STATES[result.state],
-            trees.unflatten(structure, sums),
-            structure,
+            self._layout.unflatten(sums),
+            self._layout.structure,
             counts[_CONTRIBUTIONS].tobytes() + counts[_WEIGHTS].tobytes(),
         )
 

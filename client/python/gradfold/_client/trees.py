@@ -1,21 +1,21 @@
 """Trees of arrays, as frameworks make their gradients, and the names of their nodes.
 
 A tree is a mapping, a list, a tuple, a named tuple or a pytree of JAX whose children are trees, or
-else a leaf. None is a tree without leaves. `open_container()` is the only function that knows these
-containers. This module imports no framework.
+else a leaf. None is a tree without leaves. `open_container()` is the only function that tells
+containers from leaves. This module imports no framework.
 """
 
 import collections
 import itertools
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
-from typing import Any, NamedTuple
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from types import NoneType
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from gradfold._client.leaves import are_arrays, is_array
+from gradfold._client.leaves import is_array
 
 Tree = Any
 Path = tuple[Any, ...]  # the keys, field names and indices from the root to a leaf
@@ -26,9 +26,15 @@ _NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9._-]")
 
 # -- Containers -----------------------------------------------------------------------------------
 
-# Makes a container from its children. A builder is part of a `Structure`, so it can be compared,
-# hashed and pickled, and it keeps no leaf alive.
-Builder = Callable[[dict[Any, Tree]], Tree]
+
+class Builder(Protocol):
+    """Makes a container from its children.
+
+    A builder is part of a `Structure`, so it can be compared, hashed and pickled, and it keeps no
+    leaf alive. The builders below are named tuples, because these are hashed without Python code.
+    """
+
+    def __call__(self, children: dict[Any, Tree], /) -> Tree: ...
 
 
 class Container(NamedTuple):
@@ -44,8 +50,7 @@ class Container(NamedTuple):
     rebuild: Builder
 
 
-@dataclass(frozen=True)
-class _SequenceBuilder:
+class _SequenceBuilder(NamedTuple):
     container_type: Any
 
     def __call__(self, children: dict[Any, Tree]) -> Tree:
@@ -54,8 +59,7 @@ class _SequenceBuilder:
         return self.container_type(children.values())
 
 
-@dataclass(frozen=True)
-class _MappingBuilder:
+class _MappingBuilder(NamedTuple):
     container_type: Any
     arguments: tuple[Any, ...] = ()  # come before the children, as the factory of a defaultdict
 
@@ -68,8 +72,7 @@ class _MappingBuilder:
         return mapping if mapping.keys() == children.keys() else children
 
 
-@dataclass(frozen=True)
-class _PytreeBuilder:
+class _PytreeBuilder(NamedTuple):
     definition: Any
 
     def __call__(self, children: dict[Any, Tree]) -> Tree:
@@ -117,6 +120,16 @@ def open_container(tree: Tree) -> Container | None:
     return None
 
 
+def are_leaves(values: Collection[Tree]) -> bool:
+    """Returns True if all values are leaves. It asks `open_container()` once for each type."""
+    types = set(map(type, values))
+    if types <= {np.ndarray}:
+        return True
+    if not types.isdisjoint((dict, list, tuple, NoneType)):
+        return False
+    return not any(map(open_container, dict(zip(map(type, values), values)).values()))
+
+
 def as_container(tree: Tree, argument: str) -> Tree:
     """Returns a container as it is, and any other iterable as a list.
 
@@ -154,6 +167,15 @@ def _build_none(_: dict[Any, Tree]) -> None:
 _STRUCTURE_OF_NONE = Structure((), (), _build_none)
 
 
+def type_of(structure: Structure) -> type:
+    """Returns the type of the outermost container, or `object` for a pytree of JAX."""
+    if structure.rebuild is dict:
+        return dict
+    if structure.rebuild is _build_none:
+        return NoneType
+    return getattr(structure.rebuild, "container_type", object)
+
+
 def flatten(tree: Tree) -> tuple[list[Any], Structure | None]:
     """Returns the leaves of a tree in order, and its structure. A leaf has the structure None."""
     leaves: list[Any] = []
@@ -168,7 +190,7 @@ def _flatten_into(leaves: list[Any], tree: Tree) -> Structure | None:
         leaves.append(tree)
         return None
     keys, children = tuple(container.children), container.children.values()
-    if are_arrays(children):  # the usual case needs no call for each leaf
+    if are_leaves(children):  # the usual case needs no call for each leaf
         leaves.extend(children)
         return Structure(keys, (), container.rebuild)
     structures = tuple([_flatten_into(leaves, child) for child in children])
