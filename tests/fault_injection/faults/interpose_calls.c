@@ -64,7 +64,7 @@ enum moving {
 
 static enum moving moving(enum plan_call call, int fd)
 {
-    int how = plan_is_socket(fd) ? plan_take(call) : FAULT_NONE;
+    int how = plan_is_stream(fd) ? plan_take(call) : FAULT_NONE;
     if (how == FAULT_NONE)
         return MOVE_ALL;
     if (how == FAULT_SHORT)

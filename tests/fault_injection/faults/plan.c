@@ -6,7 +6,9 @@
 #include <stdatomic.h>
 #include <stdint.h>
 #include <string.h>
-#include <sys/stat.h>
+#include <sys/socket.h>
+#include <sys/syscall.h>
+#include <unistd.h>
 
 const struct fault faults[] = {
     {"memory", CALL_MEMORY, ENOMEM, true},
@@ -183,11 +185,14 @@ bool plan_in_loader(const void *address)
 /* -- Descriptors -- */
 
 /* Asks the kernel each time, because libuv closes descriptors by direct system calls. */
-bool plan_is_socket(int fd)
+bool plan_is_stream(int fd)
 {
-    struct stat facts;
-    return my_side != SIDE_TEST && atomic_load(&plan.armed) && fstat(fd, &facts) == 0 &&
-           S_ISSOCK(facts.st_mode);
+    int type = 0;
+    socklen_t size = sizeof type;
+    if (my_side == SIDE_TEST || !atomic_load(&plan.armed))
+        return false;
+    return syscall(SYS_getsockopt, fd, SOL_SOCKET, SO_TYPE, &type, &size) == 0 &&
+           type == SOCK_STREAM;
 }
 
 void plan_note_socket(int fd)

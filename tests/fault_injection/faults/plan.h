@@ -89,8 +89,9 @@ int plan_take(enum plan_call call);
 bool plan_in_libuv(const void *address);
 bool plan_in_loader(const void *address);
 
-/* Is fd a socket, and can calls of this thread fail? */
-bool plan_is_socket(int fd);
+/* Is fd a stream socket, and can calls of this thread fail? A question to the kernel by netlink is
+ * no stream: it cannot be reset, cut short or interrupted. */
+bool plan_is_stream(int fd);
 void plan_note_socket(int fd);
 
 /* The last socket that the client made, or -1. */
