@@ -6,6 +6,7 @@ import dataclasses
 import functools
 import random
 import sys
+import typing
 
 import numpy as np
 import pytest
@@ -243,6 +244,21 @@ def test_a_later_tree_with_other_containers_reaches_the_same_nodes(client, name)
             tree["params"]["layer7"] = collections.defaultdict(list, reversed(layer.items()))
         assert repr(together(client, job, round, tree, None).arrays) == repr(tree)
         np.testing.assert_equal(client.pull(job, round).arrays, layers_of(20, round))
+
+
+class Batch(typing.NamedTuple):
+    inputs: np.ndarray
+    labels: np.ndarray
+
+    def __len__(self):
+        return 7
+
+
+def test_a_named_tuple_with_its_own_length_comes_back_whole(client, name):
+    tree = {f"batch{i}": Batch(np.full(7, i), np.full(7, -i)) for i in range(20)}
+    job = client.create_job(name, tree, 1)
+    for round in range(3):
+        assert repr(together(client, job, round, tree, None).arrays) == repr(tree)
 
 
 def test_a_push_of_one_tensor_runs_no_python_for_the_other_nodes(client, name):

@@ -55,6 +55,25 @@ def test_wait_any_returns_the_one_that_is_complete(client, job):
         gradfold.wait_any([])
 
 
+def test_wait_any_returns_the_first_complete_one_and_does_not_hinder_a_cancellation(client, job):
+    pushes = [client.push_async(job, 0, 0, i, {"weight": W}) for i in range(3)]
+    wait_until(lambda: all(push.done for push in pushes), "the pushes")
+    pushes[2].wait()
+    assert gradfold.wait_any(pushes) is pushes[0]
+    pulls = [client.pull_async(job, 0) for _ in range(100)]
+
+    def poll():
+        while not all(pull.done for pull in pulls):
+            gradfold.wait_any([pushes[0], *pulls])
+
+    poller = threading.Thread(target=poll, daemon=True)
+    poller.start()
+    for pull in pulls:
+        pull.cancel()
+    poller.join(20 * SCALE)
+    assert not poller.is_alive()
+
+
 def test_operations_of_different_clients_are_not_waited_for_together(client, address, job):
     with gradfold.connect(address) as other:
         operations = [c.pull_async(job, 0) for c in (client, other)]

@@ -190,6 +190,18 @@ def test_a_sum_is_not_rounded_to_fit_into_jax(client, name):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("dtype", ["f16", "bf16", "f32"])
+def test_the_sum_of_a_weak_array_of_jax_has_the_dtype_of_its_node(client, name, dtype):
+    jnp = pytest.importorskip("jax.numpy")
+    job = client.create_job(name, [Node(f"w{i}", (2,), dtype) for i in range(20)], 1)
+    for round in range(3):
+        pushed = {f"w{i}": jnp.full(2, 1.5) for i in range(20)}
+        sums = client.push_pull(job, round, 0, 0, pushed)[1]["w7"]
+        assert (sums.dtype.name, sums.tolist()) == (dtypes.DTYPES[dtype].long_name, [1.5, 1.5])
+        assert sums.weak_type == (dtype == "f32")
+
+
+@pytest.mark.slow
 def test_a_container_of_jax_is_a_tree(client, name):
     jax = pytest.importorskip("jax")
 

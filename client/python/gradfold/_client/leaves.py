@@ -190,10 +190,12 @@ def from_numpy(array: NDArray[Any], leaf_type: LeafType, beside: Any = None) -> 
         return _library("jax").random.wrap_key_data(array, impl=detail)
     if detail:
         array = array.view(getattr(_library("ml_dtypes"), detail))
-    if library == "jax":
-        return _library("jax").numpy.asarray(array)
-    if library == "weak":  # JAX makes a weakly typed array only from a Python number
-        return _library("jax").numpy.full(array.shape, array.dtype.type().item()).at[...].set(array)
+    if library in ("jax", "weak"):
+        jnp = _library("jax").numpy
+        zero = np.zeros((), array.dtype).item()  # only a Python number gives JAX a weak type
+        if library == "weak" and jnp.result_type(zero) == array.dtype:
+            return jnp.full(array.shape, zero).at[...].set(array)
+        return jnp.asarray(array)
     if library == "number":
         return array.item()
     return array[()] if library == "scalar" else array

@@ -189,8 +189,8 @@ def wait_any[Result](
 ) -> Operation[Result]:
     """Waits until any of the operations is complete or has failed.
 
-    The cost of a call grows with the place of the first complete operation, and not with the number
-    of operations behind it. So list the oldest first.
+    List the oldest operations first, because the search ends at the first complete one. Only a call
+    that has to wait looks at all of them.
 
     Args:
         operations: Operations of one client.
@@ -201,48 +201,68 @@ def wait_any[Result](
 
     Raises:
         TimeoutError: The timeout has expired.
-        ValueError: There is no operation, or it would have to wait for different clients.
+        ValueError: There is no operation, or the search has met operations of different clients.
     """
     if not isinstance(operations, Collection):
         operations = list(operations)
     count = _FIRST_OPERATIONS
-    while count < len(operations):
-        if complete := _first_complete(list(itertools.islice(operations, count)), 0):
-            return complete
+    while True:
+        first = list(itertools.islice(operations, count))
+        submissions = list(map(_submission_of, first))
+        guard = _guard_of_all(submissions)
+        place = _first_complete(guard, submissions)
+        if place is not None:
+            return first[place]
+        if len(first) < count:
+            return first[_wait_for_first(guard, submissions, timeout)]
         count *= _FIRST_OPERATIONS
-    if complete := _first_complete(list(operations), math.inf if timeout is None else timeout):
-        return complete
-    raise TimeoutError(f"no operation is complete after {timeout:g} s")
 
 
-def _first_complete[Result](
-    operations: list[Operation[Result]], timeout: float
-) -> Operation[Result] | None:
-    """Returns None after the timeout. Runs no Python code for each operation."""
-    if not operations:
+def _guard_of_all(submissions: list[Submission[Any]]) -> Guard:
+    if not submissions:
         raise ValueError("cannot wait for any operation: the list is empty")
-    submissions = list(map(_submission_of, operations))
+    guard: Guard
     guard, *other_guards = set(map(_guard_of, submissions))
     if other_guards:
         raise ValueError("cannot wait for the operations: they belong to different clients")
+    guard.check_fork()
     guard.was_interrupted = False
-    end = time.monotonic() + timeout
+    return guard
+
+
+def _handles_before_freed(submissions: list[Submission[Any]]) -> list[CData]:
+    """Stops at the first submission that has freed its handle. That submission is complete."""
+    handles = map(operator.itemgetter(0), map(_slot_of, submissions))
+    return list(itertools.takewhile(bool, handles))
+
+
+def _first_complete(guard: Guard, submissions: list[Submission[Any]]) -> int | None:
+    """Returns the place of the first complete submission. Runs no Python code for each."""
+    with guard.lock:
+        handles = _handles_before_freed(submissions)
+        complete = itertools.compress(itertools.count(), map(lib.gf_op_test, handles))
+        return next(complete, len(handles) if len(handles) < len(submissions) else None)
+
+
+def _wait_for_first(guard: Guard, submissions: list[Submission[Any]], timeout: float | None) -> int:
+    """Returns the place of a submission when it is complete."""
+    end = time.monotonic() + (math.inf if timeout is None else timeout)
     awaited = set(submissions)
     guard.acquire()  # if the client is closed, all its operations are complete
     try:
         with guard.lock:
             guard.awaited[id(awaited)] = awaited
-        handles = list(map(operator.itemgetter(0), map(_slot_of, submissions)))
-        if not all(handles):  # a complete operation gives up its handle
-            return operations[handles.index(ffi.NULL)]
-        array, index = ffi.new("gf_op *[]", handles), ffi.new("size_t *")
+        handles = _handles_before_freed(submissions)
+        if len(handles) < len(submissions):
+            return len(handles)
+        array, place = ffi.new("gf_op *[]", handles), ffi.new("size_t *")
         while True:
             slice_ms = math.ceil(min(max(0.0, end - time.monotonic()) * 1000, WAIT_SLICE_MS))
             with contextlib.suppress(errors.DeadlineExceeded):
-                errors.checked(lib.gf_op_wait_any_for, array, len(array), slice_ms, index)
-                return operations[int(index[0])]
+                errors.checked(lib.gf_op_wait_any_for, array, len(array), slice_ms, place)
+                return int(place[0])
             if time.monotonic() >= end:
-                return None
+                break
     except BaseException:  # a signal handler has raised it
         guard.was_interrupted = True
         raise
@@ -250,3 +270,4 @@ def _first_complete[Result](
         with guard.lock:
             guard.awaited.pop(id(awaited), None)
         guard.release()
+    raise TimeoutError(f"no operation is complete after {timeout:g} s")

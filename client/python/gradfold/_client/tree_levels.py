@@ -21,8 +21,9 @@ _concatenated = itertools.chain.from_iterable
 
 def _is_plain(container_type: type) -> bool:
     """Returns False for a type that may run the program's code when it is opened or made."""
-    is_named_tuple = container_type.__bases__ == (tuple,) and hasattr(container_type, "_make")
-    return is_named_tuple or container_type in (*_MAPPINGS, list, tuple, NoneType)
+    if container_type.__bases__ == (tuple,) and hasattr(container_type, "_make"):  # a named tuple
+        return vars(container_type).keys().isdisjoint(("__len__", "__iter__"))
+    return container_type in (*_MAPPINGS, list, tuple, NoneType)
 
 
 class _Containers:
@@ -87,9 +88,10 @@ class Levels:
 
     def __init__(self, structure: Structure, levels: list[_Level]):
         self._levels = levels
-        numbered = trees.unflatten(structure, itertools.count())
-        self._level_order = self._leaves_by_level(numbered) or []
-        self._tree_order = sorted(range(len(self._level_order)), key=self._level_order.__getitem__)
+        level_order = self._leaves_by_level(trees.unflatten(structure, itertools.count()))
+        assert level_order is not None
+        self._level_order = level_order
+        self._tree_order = sorted(range(len(level_order)), key=level_order.__getitem__)
 
     def _leaves_by_level(self, tree: Tree) -> list[Any] | None:
         leaves: list[Any] = []
