@@ -17,7 +17,7 @@ import gradfold
 from gradfold.distributed._communicator import Communicator
 
 W = {"weight": np.arange(6, dtype=np.float32)}
-WAITING_FUNCTIONS = ("_run_signal_handlers", "wait_any")
+WAITING_FUNCTIONS = ("_run_signal_handlers", "_wait_for_first")
 
 
 @contextlib.contextmanager
