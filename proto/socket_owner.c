@@ -68,6 +68,11 @@ static void set_end(const struct ip_address *address, __be16 *port, __be32 ip[st
         memcpy(ip, &address->v6.sin6_addr, sizeof address->v6.sin6_addr);
 }
 
+static bool is_shortage(int failure)
+{
+    return failure == EMFILE || failure == ENFILE || failure == ENOMEM || failure == ENOBUFS;
+}
+
 /* Finds the owner of the socket at `near` that is connected to `far`, or listens if that is NULL.
  * Returns false if there is no descriptor or memory. */
 static bool ask_kernel(const struct ip_address *near, const struct ip_address *far, uid_t *owner)
@@ -106,7 +111,7 @@ static bool ask_kernel(const struct ip_address *near, const struct ip_address *f
     if (answer.head.nlmsg_type == SOCK_DIAG_BY_FAMILY && answer.body.idiag_inode != 0 &&
         (answer.body.idiag_state == TCP_LISTEN) == (far == NULL))
         *owner = answer.body.idiag_uid;
-    return failure != EMFILE && failure != ENFILE && failure != ENOMEM && failure != ENOBUFS;
+    return !is_shortage(failure);
 }
 
 static bool find_ends(int fd, struct ip_address *own, struct ip_address *peer)
@@ -130,7 +135,7 @@ bool socket_peer_owner(int fd, uid_t *owner)
     struct ip_address own, peer;
     *owner = SOCKET_NO_OWNER;
     if (!find_ends(fd, &own, &peer))
-        return true;
+        return !is_shortage(errno);
     if (own.any.sa_family == AF_UNIX)
         *owner = peer_process(fd).uid;
     else if (!ask_kernel(&peer, &own, owner))

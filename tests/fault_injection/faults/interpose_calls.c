@@ -199,7 +199,7 @@ int accept4(int listener, struct sockaddr *restrict address, socklen_t *restrict
 INTERPOSED(connect);
 int connect(int fd, const struct sockaddr *address, socklen_t size)
 {
-    return fails(CALL_CONNECT) ? -1 : NEXT(connect)(fd, address, size);
+    return plan_is_stream(fd) && fails(CALL_CONNECT) ? -1 : NEXT(connect)(fd, address, size);
 }
 
 INTERPOSED(bind);
