@@ -17,6 +17,7 @@ struct kept_record {
     unsigned char *copy; /* of the body or the sums */
     uint64_t bytes;
     char *settings; /* of the spec */
+    char *witness;  /* of the checkpoint */
 };
 
 /* The sums of a round that is not closed yet. */
@@ -58,6 +59,7 @@ static void forget(struct kept_record *k)
     forget_contents(k);
     list_remove(&k->link);
     free(k->settings);
+    free(k->witness);
     free(k);
 }
 
@@ -143,6 +145,8 @@ static void keep(struct record_store *store, const struct record *record)
         if (change->has_spec)
             change->spec.settings = k->settings =
                 copy_of(change->spec.settings, strlen(change->spec.settings) + 1);
+        if (change->witness != NULL)
+            change->witness = k->witness = copy_of(change->witness, strlen(change->witness) + 1);
     } else if (record->kind == RECORD_TOMBSTONE) {
         k->record.tombstone.job =
             keep_list(k, record->tombstone.job, strlen(record->tombstone.job) + 1);
