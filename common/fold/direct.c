@@ -15,7 +15,9 @@ static bool has_weights_that_cancel(const struct readout *r)
 
 bool direct_init(struct direct_sum *sum, const struct readout *r)
 {
-    const bool has_few_terms = r->acc == NULL && r->n > 0 && r->n <= DIRECT_TERMS_MAX;
+    /* A node without elements has no accumulator even after its first terms are gone. */
+    const bool has_all_terms = r->acc == NULL && r->terms->first == 0;
+    const bool has_few_terms = has_all_terms && r->n > 0 && r->n <= DIRECT_TERMS_MAX;
     if (kernels_chosen()->direct == NULL || r->rule->accumulation != ACCUMULATION_EXACT ||
         !has_few_terms || r->divisor > DIVISOR_MAX)
         return false;
