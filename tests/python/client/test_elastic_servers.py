@@ -409,8 +409,9 @@ def test_status_export_and_delete_see_one_job(cluster, tmp_path):
     former.start()
     (job,) = cluster.status()
     assert (job["step"], job["checkpoint_step"], job["state"]) == (10, 8, "running")
-    exported = cluster.control("export", "job", tmp_path / "saved", "--server", cluster.address)
-    assert "after 8 steps" in exported.stdout and "has done 10 steps" in exported.stderr
+    export = "export", "job", tmp_path / "saved", "--server", cluster.address
+    assert "has done 10 steps" in cluster.control(*export).stderr  # the paused worker cannot save
+    assert "after 8 steps" in cluster.control(*export, "--allow-older").stdout
     assert tensor_file.tensor_bytes(tmp_path / "saved", "w") == expected(8)
     taken = cluster.control("import", "job", tmp_path / "saved", "--server", cluster.address)
     assert "job 'job' exists" in taken.stderr
