@@ -76,6 +76,7 @@ class Job:
         self.add = ADDITION[spec.accumulation]
         self.quorum = spec.quorum or spec.world_size
         self.partial = self.quorum < spec.world_size
+        self.expects_all = {n.expected > 0 for n in spec.nodes if n.requires_grad} == {True}
         self.open = 0
         self.rounds = [Round(self.tape)]
 
@@ -91,6 +92,7 @@ class Job:
     def push(self, push):
         if push.worker >= self.spec.world_size:
             raise Refused(wire.INVALID_ARGUMENT, "no such worker")
+        self.make_way_for(push.round)
         number = self.open if push.round is None else push.round
         key, print_ = (push.worker, push.sequence), self.print_of(push)
         if number <= self.open and key in self.rounds[number].keys:
@@ -98,6 +100,8 @@ class Job:
             if before != print_:
                 raise Refused(wire.CONFLICT, "")
             return Answer("DUPLICATE", round=number, ignored=ignored)
+        if number < self.open and self.is_needless_final(push):
+            return Answer("ACCEPTED", round=number, ignored=0)
         if number != self.open:
             raise Refused(wire.STALE_ROUND if number < self.open else wire.FUTURE_ROUND, "")
         current = self.rounds[number]
@@ -118,6 +122,11 @@ class Job:
         if push.final:
             self.final(current, push.worker)
         return answer
+
+    def is_needless_final(self, push):
+        is_empty = not push.contributions and not push.extra
+        is_new = push.worker not in self.rounds[push.round].finals
+        return self.expects_all and push.final and is_empty and is_new
 
     def print_of(self, push):
         """Returns what a repeated push must have in common with the first one."""
@@ -170,6 +179,12 @@ class Job:
         if len(current.finals) >= self.quorum:
             self.next_round()
 
+    def make_way_for(self, number):
+        """A round with all its expected contributions closes when a request names the next one."""
+        is_complete = all(self.complete(self.rounds[-1], id) for id in range(len(self.tape)))
+        if number == self.open + 1 and self.expects_all and is_complete:
+            self.next_round()
+
     def next_round(self):
         self.open += 1
         self.rounds.append(Round(self.tape))
@@ -184,6 +199,7 @@ class Job:
     # -- pull ---------------------------------------------------------------------------------
 
     def pull(self, pull):
+        self.make_way_for(pull.round)
         if pull.round > self.open:
             raise Refused(wire.FUTURE_ROUND, "")
         nodes = pull.nodes or range(len(self.tape))
@@ -194,10 +210,12 @@ class Job:
         complete = all(self.complete(current, id) for id in nodes)
         if is_open and not complete:
             raise Refused(wire.DEADLINE_EXCEEDED, "")
+        if not is_open and self.is_mean_of_nothing(current):
+            raise Refused(wire.OUT_OF_RANGE, "a mean of nothing")
         gradients = []
         for id in nodes:
             data = read_out(current.grads[id], self.spec.reduction)
-            if data is OUT:
+            if data is OUT or self.has_overflowed(current.grads[id].dtype, data):
                 raise Refused(wire.OUT_OF_RANGE, "", id)
             gradients.append((id, current.grads[id].contributions, data))
         if is_open:
@@ -205,6 +223,15 @@ class Job:
         else:  # in a round that is closing, only complete nodes can be pulled
             kind, states = "pulled", (wire.CLOSED,) + (wire.OPEN,) * complete
         return Answer(kind, round=pull.round, states=states, gradients=tuple(gradients))
+
+    def is_mean_of_nothing(self, current):
+        has_sums = any(node.requires_grad for node in self.tape)
+        is_empty = not any(slot.contributions for slot in current.grads)
+        return self.spec.reduction == wire.MEAN and has_sums and is_empty
+
+    def has_overflowed(self, dtype, data):
+        is_finite = all(map(finite, elements(dtype, data)))
+        return not is_finite and self.spec.non_finite != wire.PROPAGATE
 
     def complete(self, current, id):
         return (
