@@ -906,6 +906,7 @@ static void play_calm(void)
     for (int visit = 0; visit < 2; visit++) { /* the result may have been lost with a disk */
         if (is_running(world.trainers[0]))
             trainer_kill(world.trainers[0], true);
+        world.is_last_visit = visit == 1;
         trainer_start(0);
         await_results();
         if (!world.trainers[0]->has_result) {

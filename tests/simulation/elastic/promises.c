@@ -240,8 +240,35 @@ static void check_checkpoint(const struct host *host, const struct checkpoint *c
                checkpoint->step);
 }
 
+static bool is_kept_for_vanished_worker(const struct host *host, const struct part *part)
+{
+    for (unsigned i = 0; i < host->n_awaited; i++)
+        if (host->awaited[i] == part->placement.id)
+            return true;
+    return false;
+}
+
+/* A server cannot tell a worker that has vanished from a slow one. After a partition, the old
+ * requests of such a worker can even arrive while the last worker runs. */
+static void note_awaited_placements(struct host *host)
+{
+    const struct elastic_job *elastic = host_training(host);
+    if (!world.is_last_visit || elastic == NULL)
+        return;
+    for (const struct part *part = NULL;
+         (part = job_next_part(elastic->part->job, part)) != NULL;) {
+        const uint64_t id = part->placement.id;
+        if (id == 0 || is_kept_for_vanished_worker(host, part) ||
+            !presence_names_placement(elastic, id, virtual_now() / MS))
+            continue;
+        must(host->n_awaited < AWAITED_MAX);
+        host->awaited[host->n_awaited++] = id;
+    }
+}
+
 void promise_host(struct host *host)
 {
+    note_awaited_placements(host);
     static const struct checkpoint none;
     const struct elastic_job *elastic = host_training(host);
     const struct checkpoint *checkpoint = elastic != NULL ? &elastic->checkpoints.current : &none;
@@ -300,13 +327,6 @@ void promise_deletions_spread(void)
     }
 }
 
-/* When the last worker ended, a second ago, the server could not tell that one from a slow one. */
-static bool is_kept_for_vanished_worker(const struct elastic_job *elastic, const struct part *part)
-{
-    const uint64_t end_ms = (virtual_now() - 2 * SECOND) / MS;
-    return part->placement.id != 0 && presence_names_placement(elastic, part->placement.id, end_ms);
-}
-
 void promise_tidy_hosts(void)
 {
     for (const struct host *host = world.hosts; host < world.hosts + world.n_hosts; host++) {
@@ -316,7 +336,7 @@ void promise_tidy_hosts(void)
         const struct job *job = elastic->part->job;
         for (const struct part *part = NULL; (part = job_next_part(job, part)) != NULL;)
             if (part != elastic->part && part != elastic_job_gradients(elastic) &&
-                !is_kept_for_vanished_worker(elastic, part))
+                !is_kept_for_vanished_worker(host, part))
                 broken("stale part: server %u keeps '%s'", host->number, part->name);
     }
 }
