@@ -221,9 +221,8 @@ def wait_any[Result](
 def _guard_of_all(submissions: list[Submission[Any]]) -> Guard:
     if not submissions:
         raise ValueError("cannot wait for any operation: the list is empty")
-    guard: Guard
-    guard, *other_guards = set(map(_guard_of, submissions))
-    if other_guards:
+    guard = submissions[0].guard
+    if len(set(map(_guard_of, submissions))) > 1:
         raise ValueError("cannot wait for the operations: they belong to different clients")
     guard.check_fork()
     guard.was_interrupted = False
