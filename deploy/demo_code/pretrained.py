@@ -12,6 +12,7 @@ The interpreter needs PyTorch, transformers and gradfold, whose programs must be
 """
 
 import contextlib
+import ctypes
 import os
 import re
 import secrets
@@ -35,6 +36,7 @@ SCRIPT = Path(__file__).resolve().parents[2] / "client/examples/finetune.py"
 STEPS = 36  # as in finetune.py
 STEPS_BETWEEN_EVALUATIONS = 6  # as in finetune.py
 KILL_STEP = 18
+LIBC = ctypes.CDLL(None)  # a Python that was built for old kernels, as conda's, lacks os.pidfd_open
 
 
 def descendants(parent: int) -> list[int]:
@@ -73,8 +75,9 @@ class Machine:
 
     def _note_descendants(self) -> None:
         for process_id in descendants(self.process.child.pid):
-            with contextlib.suppress(ProcessLookupError):
-                self._handles.append(os.pidfd_open(process_id))
+            handle = LIBC.pidfd_open(process_id, 0)
+            if handle >= 0:  # otherwise the process has just ended
+                self._handles.append(handle)
 
     def power_off(self) -> None:
         """Kills the command, its server and its worker, and waits until they have ended."""
@@ -82,8 +85,7 @@ class Machine:
             self._note_descendants()
             self.process.child.kill()
         for handle in self._handles:
-            with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(handle, signal.SIGKILL)
+            LIBC.pidfd_send_signal(handle, signal.SIGKILL, None, 0)  # fails if it has ended
         for handle in self._handles:
             select.select([handle], [], [])
 
