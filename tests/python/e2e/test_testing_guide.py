@@ -108,7 +108,7 @@ def test_a_project_includes_the_source_and_keeps_its_own_targets(tmp_path):
     """
     (tmp_path / "CMakeLists.txt").write_text(project)
     said = run(pasted("docs/testing.md", "ctest --test-dir"), tmp_path, CMAKE_BUILD_TYPE="Debug")
-    assert "0 tests failed out of 2" in said, said
+    assert re.search(r"100% tests passed.* out of 2\n", said), said
 
 
 def test_the_service_container_is_healthy_and_needs_no_token(tmp_path):
