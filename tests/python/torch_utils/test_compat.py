@@ -25,13 +25,14 @@ def uses_of_a_group(rank):
 
     mesh = init_device_mesh("cpu", (2,))
 
-    @torch.compile(backend="aot_eager", fullgraph=True)
-    def compiled(x):
+    def reduced(x):
         dist.all_reduce(x := x + 1)
         dist.all_reduce(x, group=world)
         return functional.all_reduce(x, "sum", mesh) + 0
 
-    return compiled(torch.zeros(1)).item()
+    if torch.__version__ >= "2.10":  # PyTorch 2.9 compiles nothing with Python 3.14
+        reduced = torch.compile(reduced, backend="aot_eager", fullgraph=True)
+    return reduced(torch.zeros(1)).item()
 
 
 def test_a_group_has_its_name_its_short_forms_and_can_be_compiled(far, name):
