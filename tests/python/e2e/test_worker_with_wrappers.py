@@ -73,7 +73,9 @@ WRAPPERS = {
     "swift": (pasted("docs/trainer.md", "swift sft"), SWIFT),
     "axolotl": (pasted("docs/trainer.md", "axolotl train"), AXOLOTL),
 }
-VARIABLES = {"HF_HUB_OFFLINE": "1", "AXOLOTL_DO_NOT_TRACK": "1", "PYTHONUNBUFFERED": "1"}
+VARIABLES = dict.fromkeys(
+    ["HF_HUB_OFFLINE", "AXOLOTL_DO_NOT_TRACK", "DISABLE_VERSION_CHECK", "PYTHONUNBUFFERED"], "1"
+)
 
 
 def write_model_and_data(folder):
