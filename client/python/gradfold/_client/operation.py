@@ -7,7 +7,7 @@ import math
 import operator
 import time
 import warnings
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, cast
 
 from gradfold import errors
@@ -229,18 +229,21 @@ def _guard_of_all(submissions: list[Submission[Any]]) -> Guard:
     return guard
 
 
-def _handles_before_freed(submissions: list[Submission[Any]]) -> list[CData]:
+def _handles_before_freed(submissions: list[Submission[Any]]) -> Iterator[CData]:
     """Stops at the first submission that has freed its handle. That submission is complete."""
     handles = map(operator.itemgetter(0), map(_slot_of, submissions))
-    return list(itertools.takewhile(bool, handles))
+    return itertools.takewhile(bool, handles)
 
 
 def _first_complete(guard: Guard, submissions: list[Submission[Any]]) -> int | None:
-    """Returns the place of the first complete submission. Runs no Python code for each."""
+    """Returns the place of the first complete submission.
+
+    No Python code runs between reading a handle and testing it, so no signal handler can free it.
+    """
     with guard.lock:
-        handles = _handles_before_freed(submissions)
-        complete = itertools.compress(itertools.count(), map(lib.gf_op_test, handles))
-        return next(complete, len(handles) if len(handles) < len(submissions) else None)
+        are_complete = map(lib.gf_op_test, _handles_before_freed(submissions))
+        place = len(list(itertools.takewhile(operator.not_, are_complete)))
+    return place if place < len(submissions) else None
 
 
 def _wait_for_first(guard: Guard, submissions: list[Submission[Any]], timeout: float | None) -> int:
@@ -251,7 +254,7 @@ def _wait_for_first(guard: Guard, submissions: list[Submission[Any]], timeout: f
     try:
         with guard.lock:
             guard.awaited[id(awaited)] = awaited
-        handles = _handles_before_freed(submissions)
+        handles = list(_handles_before_freed(submissions))
         if len(handles) < len(submissions):
             return len(handles)
         array, place = ffi.new("gf_op *[]", handles), ffi.new("size_t *")
