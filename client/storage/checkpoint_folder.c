@@ -291,7 +291,9 @@ char *job_folder_read_witness(struct job_folder *folder, const struct folder_fil
     uint64_t bytes = 0;
     const int failure = storage_read(folder->storage, witness_path(folder, file, path),
                                      WITNESS_BYTES_READ, &content, &bytes, &folder->reason);
-    char *text = failure == 0 && bytes > 0 ? strndup((const char *)content, bytes) : NULL;
+    char *text = failure == 0 && bytes > 0 ? calloc(bytes + 1, 1) : NULL;
+    if (text != NULL)
+        memcpy(text, content, bytes);
     free(content);
     return text;
 }
