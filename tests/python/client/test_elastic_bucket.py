@@ -158,7 +158,8 @@ def test_a_file_that_the_store_has_changed_does_not_count(bucket, caplog):
         assert export.returncode != 0 and "the store has kept" in export.stderr
         with pytest.raises(gradfold.InvalidArgument, match="the store has kept"):
             Worker(client, "new")
-    assert bucket.steps() == [1, 2] and len(bucket.names()) == 3
+    others = [name for name in bucket.names() if not name.startswith(("step-", ".witness-"))]
+    assert bucket.steps() == [1, 2] and others == ["README"]
 
 
 @pytest.mark.parametrize("setting", [None, "variable", "file"])
@@ -176,7 +177,7 @@ def test_uploads_have_a_checksum_only_if_the_user_asks(bucket, monkeypatch, tmp_
 def test_a_full_bucket_loses_its_older_files(bucket):
     with machine() as client:
         worker = Worker(client, "job").run(2).run(3).run(4)
-        bucket.add_fault("XMinioStorageFull", "PUT", count=1)
+        bucket.add_fault("XMinioStorageFull", "PUT", "step-", count=1)
         worker.run(5)
     assert bucket.steps() == [4, 5]
 
@@ -184,7 +185,7 @@ def test_a_full_bucket_loses_its_older_files(bucket):
 def test_a_hanging_request_stops_neither_the_training_nor_a_leave(bucket, caplog):
     with machine() as client:
         worker = Worker(client, "job").run(2)
-        hang = bucket.add_fault(s3_server.HANG, "PUT", count=1)
+        hang = bucket.add_fault(s3_server.HANG, "PUT", "step-", count=1)
         assert bits(worker.run(4).state) == expected(4)
         assert hang.hits == 1 and "the write hangs" in caplog.text
         bucket.add_fault(s3_server.HANG)

@@ -96,7 +96,8 @@ def test_a_store_that_is_down_costs_only_the_files_of_that_time(store, caplog):
         assert f"step 3 to '{store.url}/job'" in caplog.text
         store.start()
         worker.run(4)
-    assert saved_steps(store)[-2:] == [2, 4]
+    # Step 3 is written later if the pause after the failure ends before step 4 begins.
+    assert [step for step in saved_steps(store) if step != 3][-2:] == [2, 4]
 
 
 def test_an_export_replaces_a_file_only_with_force(store):
