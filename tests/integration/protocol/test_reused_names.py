@@ -6,6 +6,7 @@ import itertools
 import socket
 import struct
 
+import pytest
 import wire
 from case import ServerCase, push_message, tensor
 from wire import ALREADY_EXISTS, CONFLICT, DEADLINE_EXCEEDED, F32, OK, new
@@ -19,7 +20,10 @@ def unplug(conn):
     """The kernel drops each packet for this socket, as if its machine had vanished."""
     program = ctypes.create_string_buffer(struct.pack("HBBI", BPF_RETURN, 0, 0, 0))
     description = struct.pack("HP", 1, ctypes.addressof(program))
-    conn.sock.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, description)
+    try:
+        conn.sock.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, description)
+    except PermissionError:
+        pytest.skip("needs the right to filter a TCP socket, which this kernel gives only to root")
 
 
 class ReusedNames(ServerCase):
