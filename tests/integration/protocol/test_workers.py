@@ -120,9 +120,9 @@ class Workers(ServerCase):
         return b"".join(out)
 
     def train(self, seed, reduction):
-        job = self.create(
-            [node(dtype, [count]) for dtype, count in LAYOUT], WORKERS, reduction=reduction
-        )
+        nodes = [node(dtype, [count]) for dtype, count in LAYOUT]
+        # Some sums of such values overflow, and the oracle then has an infinity.
+        job = self.create(nodes, WORKERS, reduction=reduction, non_finite=wire.PROPAGATE)
         children = [fork(Worker(self.server, job, seed, number).run) for number in range(WORKERS)]
         results = []
         for pid, pipe in children:
