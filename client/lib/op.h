@@ -50,8 +50,8 @@ void op_complete(struct gf_op *op);
 /* Returns an operation without requests, or NULL without memory. */
 struct gf_op *op_new(gf_client *client);
 
-/* Submits `made` if `code` is GF_OK, and sets *op to it. Frees it after a failure. With
- * another code, `made` may be NULL.
+/* Submits `made` if `code` is GF_OK, and sets *op to it. Frees it after a failure.
+ * Unless `code` is GF_OK, `made` may be NULL.
  * background: the caller does not wait at once, so the background thread may have to drive. */
 gf_code op_submit_or_free(gf_op *made, gf_code code, bool background, gf_op **op, gf_error *error);
 

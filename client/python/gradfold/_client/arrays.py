@@ -132,7 +132,7 @@ def bytes_of(shape: tuple[int, ...], dtype: str) -> int:
 
 
 def memory_kind(shape: tuple[int, ...], dtype: str) -> tuple[tuple[int, ...], np.dtype[Any]]:
-    """Returns the shape and the dtype that `memory_of()` an array has."""
+    """Returns the shape and the dtype of the NumPy array that `memory_of()` gives."""
     if dtype in QUANTIZED:
         return (Quantized.bytes_of(shape, dtype),), np.dtype(np.uint8)
     return shape, NUMPY[dtype]

@@ -16,7 +16,7 @@ from gradfold._client.guard import Guard
 
 WAIT_SLICE_MS = 100  # Ctrl-C takes effect between two waits. Requests continue meanwhile.
 
-_FIRST_OPERATIONS = 16  # wait_any() looks at so many, and then at so many times as many
+_FIRST_OPERATIONS = 16  # wait_any() searches the first 16 operations, then the first 256, and so on
 
 _submission_of = operator.attrgetter("_submission")
 _guard_of = operator.attrgetter("guard")
@@ -189,8 +189,8 @@ def wait_any[Result](
 ) -> Operation[Result]:
     """Waits until any of the operations is complete or has failed.
 
-    List the oldest operations first, because the search ends at the first complete one. Only a call
-    that has to wait looks at all of them.
+    List the oldest operations first, because the search ends at the first complete one. A call that
+    has to wait takes time in proportion to the number of operations.
 
     Args:
         operations: Operations of one client.
