@@ -185,7 +185,8 @@ def test_a_repeated_call_runs_no_python_for_each_container(client, name, call):
             np.testing.assert_equal(dict(sums.pop().arrays), tree)
         return min(counts)
 
-    assert lines_with(200) - lines_with(20) < 100
+    # A wait() that blocks runs about 120 more lines than one whose operation is complete.
+    assert lines_with(620) - lines_with(20) < 300
 
 
 def random_tree(generator, depth):
