@@ -6,6 +6,7 @@ import os
 import shutil
 
 import pytest
+from server import SCALE
 
 webdriver = pytest.importorskip("selenium.webdriver")
 
@@ -37,6 +38,7 @@ class Browser:
         self.driver = webdriver.Chrome(
             options=options, service=webdriver.chrome.service.Service(shutil.which("chromedriver"))
         )
+        self.driver.set_script_timeout(30 * SCALE)
         return self
 
     def __exit__(self, *_):

@@ -458,9 +458,10 @@ def test_a_slow_link_gets_one_warning_that_names_rounding_and_local_steps(far, n
                         break
                 loop.finish()
 
-    with concurrent.futures.ThreadPoolExecutor(2) as pool:
-        list(pool.map(work, range(2)))
-    assert 1 <= logged("--rounding fine would save .* --local-steps \\d+ would save") <= 2
+    # Local steps must beat one machine. With two workers, 35 ms of delay in a step decide that.
+    with concurrent.futures.ThreadPoolExecutor(4) as pool:
+        list(pool.map(work, range(4)))
+    assert 1 <= logged("--rounding fine would save .* --local-steps \\d+ would save") <= 4
 
 
 # -- The state ------------------------------------------------------------------------------------
