@@ -1,8 +1,11 @@
 # Tests operation.py, _client/guard.py.
 """Operations in progress: wait, cancel, close and fork."""
 
+import functools
 import gc
+import itertools
 import os
+import sys
 import threading
 import weakref
 
@@ -153,6 +156,75 @@ def test_closing_ends_what_other_threads_wait_for(address, name):
     for thread in threads:
         thread.join(20 * SCALE)
     assert len(failures) == 3 and operation.done
+
+
+def interrupted(call, handler, place):
+    """Runs the handler at that one of the call's places where Python would run a signal's handler.
+
+    Returns what the call returns or raises, and whether it has so many places."""
+    left = place
+
+    def count(frame, event, _):
+        nonlocal left
+        if event in ("call", "c_return") and "_client" in frame.f_code.co_filename:
+            left -= 1
+            if left == -1:
+                handler()
+
+    sys.setprofile(count)
+    try:
+        return call(), left < 0
+    except BaseException as error:
+        return error, left < 0
+    finally:
+        sys.setprofile(None)
+
+
+@pytest.mark.parametrize("is_complete", [False, True])
+@pytest.mark.parametrize("call", ["done", "wait", "cancel"])
+def test_a_signal_handler_may_cancel_at_any_place(client, job, call, is_complete):
+    client.push(job, 0, 0, 0, {"weight": W}, final=True)
+    finish_round(client, job, workers=[1])
+    for place in itertools.count():
+        pull = client.pull_async(job, 0 if is_complete else 1)
+        if is_complete:
+            gradfold.wait_any([pull])
+        calls = {"done": lambda p=pull: p.done, "wait": lambda p=pull: p.wait(0)}
+        outcome, has_run = interrupted(calls.get(call, pull.cancel), pull.cancel, place)
+        if call != "wait":
+            assert outcome in (None, True, is_complete)
+        elif is_complete:
+            assert np.array_equal(outcome["weight"], W)
+        elif not isinstance(outcome, gradfold.Cancelled | TimeoutError):
+            assert "a signal handler has interrupted a wait" in str(outcome)
+        pull.cancel()
+        assert not pull._submission.handle
+        if not has_run:
+            break
+    assert place > 3
+
+
+def test_after_ctrl_c_at_any_place_of_a_wait_the_operation_can_be_cancelled(address, name):
+    def ctrl_c():
+        raise KeyboardInterrupt
+
+    with gradfold.connect(address) as client:
+        job = client.create_job(name, {"weight": W}, 2)
+        for place in itertools.count():
+            pull = client.pull_async(job, 0)
+            outcome, has_run = interrupted(functools.partial(pull.wait, 0), ctrl_c, place)
+            assert isinstance(outcome, KeyboardInterrupt if has_run else TimeoutError)
+            pull.cancel()
+            if not has_run:
+                break
+    assert place > 20
+
+
+def test_a_timeout_must_be_a_number(client, job):
+    pull = client.pull_async(job, 0)
+    with pytest.raises(ValueError, match="timeout is NaN"):
+        pull.wait(float("nan"))
+    pull.cancel()
 
 
 def test_many_threads_may_wait_for_one_operation(client, job):

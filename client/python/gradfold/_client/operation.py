@@ -47,6 +47,7 @@ class Submission[Result]:
         self.failure: errors.Error | None = None
         self._arguments = arguments  # the library borrows their memory until gf_op_free()
         self._read_result: Callable[[CData], Result] | None = read_result
+        self._readers = 0  # calls of collect(). A signal handler can make one within another
         self._slot = ffi.new("gf_op **")  # the library fills it, so Ctrl-C cannot lose the handle
         self._free = lib.gf_op_free  # `lib` is gone at the interpreter's exit
 
@@ -66,8 +67,7 @@ class Submission[Result]:
 
     @property
     def done(self) -> bool:
-        with self.guard.lock:
-            return not self.handle or bool(lib.gf_op_test(self.handle))
+        return _first_complete(self.guard, [self]) is not None
 
     def _read_failure(self) -> errors.Error | None:
         """Returns the failure of the gf_op, which must be complete."""
@@ -75,21 +75,26 @@ class Submission[Result]:
         code = lib.gf_op_wait(self.handle, error)
         return errors.failure(code, error) if code else None
 
+    def _read_outcome(self) -> None:
+        assert self._read_result is not None
+        cancelled = None if self.done else errors.Cancelled("the operation was cancelled")
+        failure = cancelled or self._read_failure()
+        result = None if failure else self._read_result(self.handle)
+        if not self.is_collected:  # a signal handler may have got an outcome meanwhile
+            self.failure, self.result, self.is_collected = failure, result, True
+
     def collect(self) -> None:
-        """Keeps the outcome, and frees everything else unless other threads still wait.
+        """Keeps the outcome, and frees everything else unless other calls still use it.
 
         Cancels a gf_op that is not complete. Hold the lock of the guard.
         """
-        if not self.is_collected:
-            if self.done:
-                self.failure = self._read_failure()
-            else:
-                self.failure = errors.Cancelled("the operation was cancelled")
-            if self.failure is None:
-                assert self._read_result is not None
-                self.result = self._read_result(self.handle)
-            self.is_collected = True
-        if not self.waiting:
+        self._readers += 1
+        try:
+            if not self.is_collected:
+                self._read_outcome()
+        finally:
+            self._readers -= 1
+        if not self._readers and not self.waiting:
             self._free_handle()
             self._arguments = []
             self._read_result = None  # it may refer to arrays
@@ -170,13 +175,16 @@ class Operation[Result]:
 
         The server may have accepted a push anyway. If it has not, the worker's next final push of
         that round fails, and can be repeated. Of a complete operation, only the error is dismissed.
-        Raises RuntimeError while another thread waits for the operation.
+        Raises RuntimeError while a call waits for the operation.
         """
         submission = self._submission
         submission.guard.check_fork()
         with submission.guard.lock:
             if submission.waiting:
-                raise RuntimeError("cannot cancel: another thread is waiting for this operation")
+                raise RuntimeError(
+                    "cannot cancel: another thread is waiting for this operation, or a signal "
+                    "handler has interrupted a wait for it. close() ends all waits"
+                )
             submission.hand_over()
 
     def __del__(self) -> None:
@@ -249,11 +257,14 @@ def _first_complete(guard: Guard, submissions: list[Submission[Any]]) -> int | N
 def _wait_for_first(guard: Guard, submissions: list[Submission[Any]], timeout: float | None) -> int:
     """Returns the place of a submission when it is complete."""
     end = time.monotonic() + (math.inf if timeout is None else timeout)
+    if math.isnan(end):
+        raise ValueError("cannot wait: the timeout is NaN")
     awaited = set(submissions)
+    key = id(awaited)
     guard.acquire()  # if the client is closed, all its operations are complete
     try:
         with guard.lock:
-            guard.awaited[id(awaited)] = awaited
+            guard.awaited[key] = awaited
         handles = list(_handles_before_freed(submissions))
         if len(handles) < len(submissions):
             return len(handles)
@@ -269,7 +280,6 @@ def _wait_for_first(guard: Guard, submissions: list[Submission[Any]], timeout: f
         guard.was_interrupted = True
         raise
     finally:
-        with guard.lock:
-            guard.awaited.pop(id(awaited), None)
+        guard.awaited.pop(key, None)  # first, because Ctrl-C can take effect after each call
         guard.release()
     raise TimeoutError(f"no operation is complete after {timeout:g} s")
