@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import gradfold
-from gradfold import Node
+from gradfold import Node, Rows
 from gradfold._client import arrays, dtypes, ffi
 
 W = np.arange(6, dtype=np.float32).reshape(2, 3)
@@ -203,6 +203,18 @@ def test_the_sum_of_a_weak_array_of_jax_has_the_dtype_of_its_node(client, name, 
         sums = client.pull(job, 0)["w7"]
         assert (sums.dtype.name, sums.tolist()) == (dtypes.DTYPES[dtype].long_name, [1.5, 1.5])
         assert sums.weak_type == (dtype == "f32")
+
+
+@pytest.mark.slow  # only `tests/run all` installs JAX
+def test_rows_of_jax_come_back_as_arrays_of_jax(client, name):
+    jax = pytest.importorskip("jax")
+    table, ids = jax.numpy.arange(6.0).reshape(3, 2), jax.numpy.array([2, 2])
+    job = client.create_job(name, [Node("a.t", (3, 2), rows=2)], 1, initial={"a": {"t": table}})
+    assert isinstance(client.pull(job, rows={"a": {"t": ids}})["a.t"], jax.Array)
+    change = {"a": {"t": Rows(ids, jax.numpy.ones((2, 2)))}}
+    _, pulled = client.push_pull(job, None, 0, None, change, rows={"a": {"t": ids}})
+    assert isinstance(pulled["a"]["t"], jax.Array)
+    assert np.array_equal(pulled["a"]["t"], [[6, 7], [6, 7]])
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Held weights with the arrays of PyTorch and JAX."""
+"""Held weights with the arrays of PyTorch."""
 
 import copy
 
@@ -85,15 +85,3 @@ def test_without_a_table_the_refusal_of_a_sparse_tensor_names_the_ways_out(clien
         client.push(job, 0, 0, 1, {"w": dense.to_sparse()})
     with pytest.raises(TypeError, match=r"table.*to_dense\(\).*torch.distributed"):
         client.create_job(name, {"w": dense.to_sparse()}, 1)
-
-
-@pytest.mark.slow  # only `tests/run all` installs JAX
-def test_rows_of_jax_come_back_as_arrays_of_jax(client, name):
-    jax = pytest.importorskip("jax")
-    table, ids = jax.numpy.arange(6.0).reshape(3, 2), jax.numpy.array([2, 2])
-    job = client.create_job(name, [Node("a.t", (3, 2), rows=2)], 1, initial={"a": {"t": table}})
-    assert isinstance(client.pull(job, rows={"a": {"t": ids}})["a.t"], jax.Array)
-    change = {"a": {"t": Rows(ids, jax.numpy.ones((2, 2)))}}
-    _, pulled = client.push_pull(job, None, 0, None, change, rows={"a": {"t": ids}})
-    assert isinstance(pulled["a"]["t"], jax.Array)
-    assert np.array_equal(pulled["a"]["t"], [[6, 7], [6, 7]])
