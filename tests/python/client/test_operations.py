@@ -190,7 +190,12 @@ def test_a_signal_handler_may_cancel_at_any_place(client, job, call, is_complete
         if is_complete:
             gradfold.wait_any([pull])
         calls = {"done": lambda p=pull: p.done, "wait": lambda p=pull: p.wait(0)}
-        outcome, has_run = interrupted(calls.get(call, pull.cancel), pull.cancel, place)
+
+        def handler(pull=pull):
+            pull.cancel()
+            assert pull.done  # so the library writes to no array any more
+
+        outcome, has_run = interrupted(calls.get(call, pull.cancel), handler, place)
         if call != "wait":
             assert outcome in (None, True, is_complete)
         elif is_complete:
@@ -202,6 +207,42 @@ def test_a_signal_handler_may_cancel_at_any_place(client, job, call, is_complete
         if not has_run:
             break
     assert place > 3
+
+
+def test_a_signal_handler_may_cancel_a_push_at_any_place_of_close(address, name):
+    for place in itertools.count():
+        client = gradfold.connect(address)
+        job = client.create_job(f"{name}-{place}", {"weight": W}, 2)
+        push = client.push_async(job, 0, 0, 0, {"weight": W})
+        gradfold.wait_any([push])
+        outcome, has_run = interrupted(client.close, push.cancel, place)
+        assert outcome is None and push.wait().round == 0
+        if not has_run:
+            break
+    assert place > 20
+
+
+def test_a_signal_handler_may_close_while_a_call_looks_at_a_failed_push(address, name):
+    for place in itertools.count():
+        client = gradfold.connect(address)
+        job = client.create_job(f"{name}-{place}", {"weight": W}, 2)
+        client.push(job, 0, 0, 0, final=True)
+        gradfold.wait_any([client.push_async(job, 0, 0, 1, {"weight": W})])  # after the final one
+        failures = []
+
+        def handler(client=client, failures=failures):
+            try:
+                client.close()
+            except gradfold.Error as failure:
+                failures.append(failure)
+
+        outcome, has_run = interrupted(client.ping, handler, place)
+        assert isinstance(outcome, gradfold.Error | RuntimeError)
+        assert any("final" in str(error) for error in [outcome, *failures])
+        client.close()
+        if not has_run:
+            break
+    assert place > 20
 
 
 def test_after_ctrl_c_at_any_place_of_a_wait_the_operation_can_be_cancelled(address, name):

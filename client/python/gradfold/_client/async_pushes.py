@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 from gradfold import errors
 from gradfold._client import program_end
-from gradfold._client.ffi import ffi, lib
+from gradfold._client.ffi import lib
 from gradfold._client.guard import Guard
 from gradfold._client.operation import WAIT_SLICE_MS, Submission
 from gradfold._util.log import printable
@@ -101,7 +101,7 @@ class AsyncPushes:
         """Forgets a complete push. Returns it if it has a failure that the program has not seen."""
         title = self._titles.get(submission)
         self._forget(submission)
-        if title is None or _is_accepted(submission):
+        if title is None or not submission.has_failed_push:
             return None
         submission.collect()
         assert submission.failure is not None
@@ -180,17 +180,12 @@ class AsyncPushes:
         if self._guard.forked or self._guard.closed:
             return
         with self._guard.lock:
-            has_failure = any(push.done and not _is_accepted(push) for push in list(self._titles))
+            has_failure = any(push.done and push.has_failed_push for push in list(self._titles))
         if has_failure:
             _log(self._close_now(is_orderly=False), None)
         elif self._is_orderly(None):
             with self._guard as handle:
                 lib.gf_goodbye(handle)
-
-
-def _is_accepted(submission: Submission[Any]) -> bool:
-    """Returns True if the server has accepted a complete push, even if its pull has failed."""
-    return bool(lib.gf_op_push_result(submission.handle, ffi.new("gf_push_result *")))
 
 
 def _is_unanswered(push: _FailedPush) -> bool:

@@ -47,7 +47,7 @@ class Submission[Result]:
         self.failure: errors.Error | None = None
         self._arguments = arguments  # the library borrows their memory until gf_op_free()
         self._read_result: Callable[[CData], Result] | None = read_result
-        self._readers = 0  # calls of collect(). A signal handler can make one within another
+        self._readers = 0  # the running calls of _read_outcome()
         self._slot = ffi.new("gf_op **")  # the library fills it, so Ctrl-C cannot lose the handle
         self._free = lib.gf_op_free  # `lib` is gone at the interpreter's exit
 
@@ -67,7 +67,13 @@ class Submission[Result]:
 
     @property
     def done(self) -> bool:
-        return _first_complete(self.guard, [self]) is not None
+        return not self.handle or _first_complete(self.guard, [self]) is not None
+
+    @property
+    def has_failed_push(self) -> bool:
+        """True if the server has not accepted the push of a complete gf_op that is not freed."""
+        handles, results = _handles_before_freed([self]), [ffi.new("gf_push_result *")]
+        return not all(map(lib.gf_op_push_result, handles, results))
 
     def _read_failure(self) -> errors.Error | None:
         """Returns the failure of the gf_op, which must be complete."""
@@ -76,11 +82,18 @@ class Submission[Result]:
         return errors.failure(code, error) if code else None
 
     def _read_outcome(self) -> None:
-        assert self._read_result is not None
-        cancelled = None if self.done else errors.Cancelled("the operation was cancelled")
-        failure = cancelled or self._read_failure()
-        result = None if failure else self._read_result(self.handle)
-        if not self.is_collected:  # a signal handler may have got an outcome meanwhile
+        """Reads the complete gf_op. A signal handler may do so meanwhile, but cannot free it."""
+        self._readers += 1
+        try:
+            if not self.is_collected:
+                assert self._read_result is not None
+                failure = self._read_failure()
+                self._keep(failure, None if failure else self._read_result(self.handle))
+        finally:
+            self._readers -= 1
+
+    def _keep(self, failure: errors.Error | None, result: Result | None) -> None:
+        if not self.is_collected:
             self.failure, self.result, self.is_collected = failure, result, True
 
     def collect(self) -> None:
@@ -88,12 +101,10 @@ class Submission[Result]:
 
         Cancels a gf_op that is not complete. Hold the lock of the guard.
         """
-        self._readers += 1
-        try:
-            if not self.is_collected:
-                self._read_outcome()
-        finally:
-            self._readers -= 1
+        if self.done:
+            self._read_outcome()
+        else:
+            self._keep(errors.Cancelled("the operation was cancelled"), None)
         if not self._readers and not self.waiting:
             self._free_handle()
             self._arguments = []
@@ -238,16 +249,17 @@ def _guard_of_all(submissions: list[Submission[Any]]) -> Guard:
 
 
 def _handles_before_freed(submissions: list[Submission[Any]]) -> Iterator[CData]:
-    """Stops at the first submission that has freed its handle. That submission is complete."""
+    """Stops at the first submission that has freed its handle. That submission is complete.
+
+    With map(), no Python code runs between reading a handle and using it. So no signal handler can
+    free it in between.
+    """
     handles = map(operator.itemgetter(0), map(_slot_of, submissions))
     return itertools.takewhile(bool, handles)
 
 
 def _first_complete(guard: Guard, submissions: list[Submission[Any]]) -> int | None:
-    """Returns the place of the first complete submission.
-
-    No Python code runs between reading a handle and testing it, so no signal handler can free it.
-    """
+    """Returns the place of the first complete submission."""
     with guard.lock:
         are_complete = map(lib.gf_op_test, _handles_before_freed(submissions))
         place = len(list(itertools.takewhile(operator.not_, are_complete)))
