@@ -158,6 +158,23 @@ def test_closing_ends_what_other_threads_wait_for(address, name):
     assert len(failures) == 3 and operation.done
 
 
+def test_an_operation_is_not_done_while_another_thread_is_still_stopping_it(client, job):
+    pull = client.pull_async(job, 0)
+    free, events = pull._submission._free, []
+    reader = threading.Thread(target=lambda: events.append(pull.done))
+
+    def free_slowly(handle):
+        reader.start()
+        reader.join(0.05)
+        free(handle)
+        events.append("freed")
+
+    pull._submission._free = free_slowly
+    pull.cancel()
+    reader.join()
+    assert events == ["freed", True]
+
+
 def interrupted(call, handler, place):
     """Runs the handler at that one of the call's places where Python would run a signal's handler.
 

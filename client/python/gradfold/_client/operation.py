@@ -67,7 +67,8 @@ class Submission[Result]:
 
     @property
     def done(self) -> bool:
-        return not self.handle or _first_complete(self.guard, [self]) is not None
+        with self.guard.lock:  # another thread's cancel() may still be in gf_op_free()
+            return not self.handle or _first_complete(self.guard, [self]) is not None
 
     @property
     def has_failed_push(self) -> bool:
