@@ -11,6 +11,7 @@ foreach(noun in_place in_place_fails)
     gradfold_test(test_core_${noun} SOURCES test_${noun}.c in_place_fixture.c shared.c fixture.c
         LINKS core_rig)
 endforeach()
+gradfold_test(test_core_full_disk SOURCES test_full_disk.c LINKS core_rig)
 gradfold_test(test_core_placements SOURCES test_placements.c LINKS core_rig)
 gradfold_test(test_core_elastic SOURCES test_elastic.c elastic_simulation.c LINKS core_rig)
 target_include_directories(test_core_elastic PRIVATE ../fold)
