@@ -6,6 +6,7 @@
 #include <cmocka.h>
 
 #include <arpa/inet.h>
+#include <stdio.h>
 #include <string.h>
 #include <unistd.h>
 
@@ -126,6 +127,22 @@ static void nonsense_is_refused_and_changes_nothing(void **state)
     }
 }
 
+static void the_twin_of_a_port_that_is_in_use_is_not_reserved(void **state)
+{
+    (void)state;
+    struct ip_address v4, v6;
+    char text[IP_ADDRESS_TEXT_MAX];
+    assert_true(ip_address_parse("127.0.0.1:0", &v4));
+    const int listener = ip_address_bind(&v4, 1);
+    snprintf(text, sizeof text, "[::1]:%u", ip_address_port(&v4));
+    assert_true(ip_address_parse(text, &v6));
+    assert_int_equal(ip_address_reserve_twin(&v6, true), -1);
+    close(listener);
+    const int twin = ip_address_reserve_twin(&v6, true);
+    assert_true(twin >= 0);
+    close(twin);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -133,6 +150,7 @@ int main(void)
         cmocka_unit_test(loopback_is_what_only_this_machine_reaches),
         cmocka_unit_test(the_socket_address_is_what_bind_wants),
         cmocka_unit_test(a_bound_socket_gets_a_port_and_listens_only_with_a_backlog),
+        cmocka_unit_test(the_twin_of_a_port_that_is_in_use_is_not_reserved),
         cmocka_unit_test(nonsense_is_refused_and_changes_nothing),
     };
     return cmocka_run_group_tests_name("ip_address", tests, NULL, NULL);

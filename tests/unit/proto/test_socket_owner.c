@@ -9,6 +9,7 @@
 
 #include <grp.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/resource.h>
 #include <unistd.h>
@@ -126,6 +127,23 @@ static void a_listener_is_found_by_each_address_that_leads_to_it([[maybe_unused]
     disconnect(&c);
 }
 
+/* Only root can give the file away. For other users, it stays their own. */
+static void a_strangers_unix_socket_needs_one_of_our_groups([[maybe_unused]] void **state)
+{
+    char path[] = "/tmp/gradfold-XXXXXX";
+    const gid_t group = STRANGER + 1;
+    struct error errors[2] = {};
+    const int fd = mkstemp(path);
+    const bool is_foreign = setgroups(1, &group) == 0 && fchown(fd, STRANGER, group) == 0;
+    const enum code as_member = socket_check_unix_server(path, -1, &errors[0]);
+    assert_true(!is_foreign || fchown(fd, STRANGER, STRANGER) == 0);
+    const enum code as_outsider = socket_check_unix_server(path, -1, &errors[1]);
+    close(fd);
+    unlink(path);
+    assert_int_equal(as_member, CODE_OK);
+    assert_int_equal(as_outsider, is_foreign ? CODE_PERMISSION_DENIED : CODE_OK);
+}
+
 static void without_a_descriptor_nobody_is_accepted([[maybe_unused]] void **state)
 {
     struct connection c = connect_over_loopback();
@@ -156,6 +174,7 @@ int main(void)
         cmocka_unit_test(a_socket_without_a_peer_has_no_owner_and_no_server),
         cmocka_unit_test(a_unix_peer_has_its_user_and_all_its_groups),
         cmocka_unit_test(a_listener_is_found_by_each_address_that_leads_to_it),
+        cmocka_unit_test(a_strangers_unix_socket_needs_one_of_our_groups),
         cmocka_unit_test(without_a_descriptor_nobody_is_accepted),
     };
     return cmocka_run_group_tests_name("socket_owner", tests, NULL, NULL);
