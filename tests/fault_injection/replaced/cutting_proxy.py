@@ -41,9 +41,15 @@ class CuttingProxy:
         self._dial, self._cuts, self._on_cut = dial, iter(cuts), on_cut
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = "{}:{}".format(*self._listener.getsockname())
-        self._sockets, self._copiers = [], []
+        self._sockets, self._copiers = [], {}
         self._acceptor = threading.Thread(target=self._accept, daemon=True)
         self._acceptor.start()
+
+    def await_ends(self):
+        """Waits until the server can see that the client has closed its connections."""
+        for copier, direction in list(self._copiers.items()):
+            if direction == "up":
+                copier.join()
 
     def close(self):
         """Also ends the connections that linger."""
@@ -76,7 +82,7 @@ class CuttingProxy:
                     target=self._copy, args=(source, sink, own_cut, is_cut), daemon=True
                 )
                 copier.start()
-                self._copiers.append(copier)
+                self._copiers[copier] = direction
 
     def _copy(self, source, sink, cut, is_cut):
         """Reads until the source ends, also after a cut, so that the source never blocks."""

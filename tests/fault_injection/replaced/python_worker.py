@@ -45,5 +45,7 @@ if __name__ == "__main__":
             print(run(command.rstrip("\n")), flush=True)
         except gradfold.Conflict:
             print("conflict", flush=True)
+        except gradfold.AlreadyExists:
+            print("taken", flush=True)
         except gradfold.Error as error:
             print(repr(error), flush=True)

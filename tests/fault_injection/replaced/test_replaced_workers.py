@@ -108,6 +108,7 @@ class Stage:
             outcome = worker.run([verb, proxy.address, int(call.shares), *words], on_begun)
             with killing:
                 call.outcome = outcome
+            proxy.await_ends()
         self._count(outcome.split()[0])
 
     def _dial(self):
@@ -140,7 +141,12 @@ class Stage:
 
 
 def is_settled(key):
-    return all(call.outcome in (*COUNTED, "conflict", "killed") for call in key.calls)
+    """A job is "taken" only while two clients are connected. The proxy's machine answers the
+    server's probes, so a connection that lingers counts."""
+    lingers = any(cut.lingers for call in key.calls for cut in call.cuts)
+    overlaps = lingers or any(len(shift) > 1 for shift in key.shifts)
+    outcomes = [*COUNTED, "conflict", "killed"] + ["taken"] * overlaps
+    return all(call.outcome in outcomes for call in key.calls)
 
 
 def pushes_that_may_count(key):

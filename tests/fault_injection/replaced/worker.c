@@ -57,11 +57,14 @@ static void push(gf_client *client, const struct command *c, float *values)
     gf_error error;
     move_values(c, values, false);
     puts("begun");
+    fflush(stdout);
     const gf_code code = gf_push(client, &args, &result, &error);
     if (code == GF_OK)
         puts(result.verdict == GF_DUPLICATE ? "duplicate" : "accepted");
     else if (code == GF_CONFLICT)
         puts("conflict");
+    else if (code == GF_ALREADY_EXISTS)
+        puts("taken");
     else
         printf("%s: %s\n", gf_code_name(code), error.message);
 }
@@ -78,6 +81,7 @@ static void pull(gf_client *client, const struct command *c, float *values)
                                .n_gradients = NODES};
     gf_error error;
     puts("begun");
+    fflush(stdout);
     const gf_code code = gf_pull(client, &args, NULL, &error);
     if (code != GF_OK) {
         printf("%s: %s\n", gf_code_name(code), error.message);
@@ -113,8 +117,9 @@ static void command_run(const struct command *c)
 int main(void)
 {
     struct command command;
-    setvbuf(stdout, NULL, _IOLBF, 0);
-    while (command_read(&command))
+    while (command_read(&command)) {
         command_run(&command);
+        fflush(stdout); /* the outcome comes only now: a connected worker cannot be replaced */
+    }
     return 0;
 }

@@ -6,8 +6,8 @@ A command is one line. The worker connects anew for each:
 
 The job has two nodes of float32, of SIZE elements each. FILE has the gradient of a push, or gets
 the sums of a pull. A pull ignores ANY_ROUND to CHECKSUM. The worker prints "begun" right before the
-call. Then it prints "accepted", "duplicate", "conflict", "pulled" with the contributions of each
-node, or an error."""
+call. Then it prints "accepted", "duplicate", "conflict", "taken" for ALREADY_EXISTS, "pulled" with
+the contributions of each node, or an error."""
 
 import contextlib
 import os
