@@ -114,6 +114,8 @@ class Floods(unittest.TestCase):
             if "no Hello in time" not in self.server.log():
                 break
             self.doCleanups()
+        else:
+            self.fail("this machine is too busy to connect 516 clients before the first time out")
         self.expect_replaced(strangers, 4)
 
     def test_a_user_of_the_unix_socket_counts_as_one_with_any_addresses(self):
