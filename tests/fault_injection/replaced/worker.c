@@ -119,7 +119,7 @@ int main(void)
     struct command command;
     while (command_read(&command)) {
         command_run(&command);
-        fflush(stdout); /* the outcome comes only now: a connected worker cannot be replaced */
+        fflush(stdout); /* reports after gf_close(), so the next worker finds the job free */
     }
     return 0;
 }

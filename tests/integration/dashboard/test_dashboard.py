@@ -493,7 +493,8 @@ class Dashboard(unittest.TestCase):
     def test_dashboard_can_stay_open(self):
         self.open("digits", text="loss")
         self.browser.devtools("Performance.enable")
-        # Thinning halves the heap at some updates. The page's own must not hide those.
+        # The heap halves whenever the page drops old rounds. Stop the page's polling, so that this
+        # never happens unseen between two samples.
         self.browser.run("return new Promise((resolve) => { window.poll = resolve; })")
         self.make_rounds(most=1 << 30)
         early = self.memory()

@@ -115,7 +115,7 @@ class Floods(unittest.TestCase):
                 break
             self.doCleanups()
         else:
-            self.fail("this machine is too busy to connect 516 clients before the first time out")
+            self.fail("this machine is too busy: clients timed out before all 516 had connected")
         self.expect_replaced(strangers, 4)
 
     def test_a_user_of_the_unix_socket_counts_as_one_with_any_addresses(self):

@@ -458,7 +458,8 @@ def test_a_slow_link_gets_one_warning_that_names_rounding_and_local_steps(far, n
                         break
                 loop.finish()
 
-    # Local steps must beat one machine. With two workers, 35 ms of delay in a step decide that.
+    # Local steps are advised only if they would beat one machine. With two workers, they would win
+    # by so little that a busy machine could change the advice.
     with concurrent.futures.ThreadPoolExecutor(4) as pool:
         list(pool.map(work, range(4)))
     assert 1 <= logged("--rounding fine would save .* --local-steps \\d+ would save") <= 4

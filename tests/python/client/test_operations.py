@@ -176,9 +176,9 @@ def test_an_operation_is_not_done_while_another_thread_is_still_stopping_it(clie
 
 
 def interrupted(call, handler, place):
-    """Runs the handler at that one of the call's places where Python would run a signal's handler.
+    """Runs call(), and handler() at the place-th point where Python could run a signal handler.
 
-    Returns what the call returns or raises, and whether it has so many places."""
+    Returns what the call returns or raises, and whether the handler has run."""
     left = place
 
     def count(frame, event, _):

@@ -293,6 +293,6 @@ def _wait_for_first(guard: Guard, submissions: list[Submission[Any]], timeout: f
         guard.was_interrupted = True
         raise
     finally:
-        guard.awaited.pop(key, None)  # first, because Ctrl-C can take effect after each call
+        guard.awaited.pop(key, None)  # before any other call, which Ctrl-C could interrupt
         guard.release()
     raise TimeoutError(f"no operation is complete after {timeout:g} s")
