@@ -122,6 +122,17 @@ static void the_boot_id_of_an_earlier_server_costs_no_job(void **state)
     assert_int_not_equal(faccessat(f->fd, "boot", F_OK, 0), 0);
 }
 
+static void files_that_a_kill_leaves_behind_cost_no_job(void **state)
+{
+    const struct folder *f = *state;
+    struct rig rig;
+    open_and_write(f->path, 1);
+    close(openat(f->fd, "history.new", O_CREAT | O_WRONLY, 0600));
+    close(openat(f->fd, "log.new", O_CREAT | O_WRONLY, 0600));
+    assert_int_equal(begin(&rig, f->path).jobs, 1);
+    rig_free(&rig);
+}
+
 int main(void)
 {
 #define STORE_TEST(test) cmocka_unit_test_setup_teardown(test, folder_setup, folder_teardown)
@@ -130,6 +141,7 @@ int main(void)
         STORE_TEST(directories_that_cannot_be_used_are_refused),
         STORE_TEST(logs_of_other_versions_are_refused),
         STORE_TEST(the_boot_id_of_an_earlier_server_costs_no_job),
+        STORE_TEST(files_that_a_kill_leaves_behind_cost_no_job),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
