@@ -489,6 +489,19 @@ static enum code derive_secrets(const char *folder, const char *secret, struct e
     return root_token_write(folder, pin, key, error);
 }
 
+/* Nobody sees such a character, and the secret would give a different identity with it. */
+static bool has_blank_end(const char *secret)
+{
+    static const char *const blanks[] = {" ", "\t", "\u00a0", "\u200b", "\ufeff"};
+    for (size_t i = 0; i < sizeof blanks / sizeof *blanks; i++) {
+        const size_t n = strlen(blanks[i]);
+        if (strncmp(secret, blanks[i], n) == 0 ||
+            strcmp(secret + strlen(secret) - n, blanks[i]) == 0)
+            return true;
+    }
+    return false;
+}
+
 /* Makes the secrets before a server starts: for several servers, or for a Secret of Kubernetes. */
 static enum exit_status init_folder(const struct command_line *line)
 {
@@ -506,6 +519,11 @@ static enum exit_status init_folder(const struct command_line *line)
                                  "%d to %d characters",
                                  SECRET_CHARACTERS_MIN, SECRET_CHARACTERS_MAX);
         secret[n] = '\0';
+        if (has_blank_end(secret))
+            return print_failure(STATUS_USAGE,
+                                 "cannot use the secret on standard input: it begins or ends with "
+                                 "a space or an invisible character, which would give a different "
+                                 "identity. Remove that character");
         code = derive_secrets(line->operands[1], secret, &error);
     } else {
         code = make_random_secrets(line->operands[1], &error);

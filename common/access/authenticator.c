@@ -25,6 +25,7 @@
 enum {
     PATH_ROOM = 1100,
     LINE_ROOM = 256,
+    TOKEN_FILE_ROOM = 16384,
     REVOKED_FORMAT = 1,
     REVOKED_MAX = 100000
 };
@@ -51,7 +52,7 @@ struct authenticator {
 
 enum code token_read(const char *path, char text[static TOKEN_TEXT_MAX], struct error *error)
 {
-    char content[TOKEN_TEXT_MAX + LINE_ROOM];
+    char content[TOKEN_FILE_ROOM];
     FILE *file = fopen(path, "re");
     if (file == NULL)
         return error_system(error, "read '%s'", path);
@@ -60,6 +61,9 @@ enum code token_read(const char *path, char text[static TOKEN_TEXT_MAX], struct 
     fclose(file);
     content[n] = '\0';
     token_extract(content, text);
+    if (code == CODE_OK && text_has_several_tokens(content))
+        code = error_set(error, CODE_INVALID_ARGUMENT,
+                         "cannot use '%s': it contains several tokens. Keep only one", path);
     OPENSSL_cleanse(content, sizeof content);
     if (code == CODE_OK && strlen(text) == 0)
         code =
@@ -88,14 +92,8 @@ enum code root_token_write(const char *folder, const unsigned char *pin,
     return write_root(folder, pin, key, true, error);
 }
 
-static enum code read_revoked_line(const char *line, struct revoked *revoked)
+static enum code revoked_add(struct revoked *revoked, const char *id)
 {
-    line = utf8_skip_mark(line);
-    line += strspn(line, " \t\r\n");
-    if (line[0] == '\0' || line[0] == '#')
-        return CODE_OK;
-    if (strspn(line, "0123456789abcdefABCDEF") != TOKEN_ID_MAX - 1)
-        return CODE_MALFORMED;
     if (revoked->n % 64 == 0) {
         uint32_t *more = revoked->n < REVOKED_MAX
                              ? realloc(revoked->ids, (revoked->n + 64) * sizeof *more)
@@ -104,34 +102,70 @@ static enum code read_revoked_line(const char *line, struct revoked *revoked)
             return CODE_RESOURCE_EXHAUSTED;
         revoked->ids = more;
     }
-    revoked->ids[revoked->n++] = (uint32_t)strtoul(line, NULL, 16);
+    revoked->ids[revoked->n++] = (uint32_t)strtoul(id, NULL, 16);
+    return CODE_OK;
+}
+
+/* Each id before a '#' counts, whatever separates it from the others. */
+static enum code read_revoked_line(char *text, struct revoked *revoked)
+{
+    static const char digits[] = "0123456789abcdefABCDEF";
+    enum code code = CODE_OK;
+    const char *at = utf8_skip_mark(strsep(&text, "#"));
+    at += strspn(at, " \t");
+    if (*at != '\0' && strspn(at, digits) != TOKEN_ID_MAX - 1)
+        return CODE_MALFORMED;
+    while (code == CODE_OK && *at != '\0') {
+        const size_t n = strspn(at, digits);
+        if (n == TOKEN_ID_MAX - 1)
+            code = revoked_add(revoked, at);
+        at += n + strcspn(at + n, digits);
+    }
+    return code;
+}
+
+static enum code read_revoked_lines(const char *path, char *text, struct revoked *revoked,
+                                    struct error *error)
+{
+    for (size_t number = 1; *text != '\0'; number++) {
+        char *line = text;
+        char *end = line + strcspn(line, "\r\n\v\f");
+        text = end + (strncmp(end, "\r\n", 2) == 0 ? 2 : *end != '\0');
+        *end = '\0';
+        const enum code code = read_revoked_line(line, revoked);
+        if (code == CODE_RESOURCE_EXHAUSTED)
+            return error_set(error, code, "cannot read '%s': it has more than %d ids", path,
+                             REVOKED_MAX);
+        if (code != CODE_OK)
+            return error_set(error, code,
+                             "cannot read '%s': line %zu does not begin with the id of a token. "
+                             "Correct the line, and save the file as UTF-8",
+                             path, number);
+    }
     return CODE_OK;
 }
 
 static enum code read_revoked(const char *path, struct revoked *revoked, struct error *error)
 {
-    char *line = NULL;
+    char *text = NULL;
     size_t room = 0;
-    size_t number = 0;
     enum code code = stored_format_check_file(path, REVOKED_FORMAT, error);
     if (code != CODE_OK)
         return code;
     FILE *file = fopen(path, "re");
     if (file == NULL)
         return errno == ENOENT ? CODE_OK : error_system(error, "read '%s'", path);
-    for (; code == CODE_OK && getline(&line, &room, file) >= 0; number++)
-        code = read_revoked_line(line, revoked);
-    if (code == CODE_OK && !feof(file))
+    const ssize_t n = getdelim(&text, &room, '\0', file);
+    if (n > 0 && text[n - 1] == '\0')
+        code = error_set(error, CODE_MALFORMED,
+                         "cannot read '%s': it contains a zero byte, as UTF-16 does; save the file "
+                         "as UTF-8",
+                         path);
+    else if (!feof(file))
         code = error_system(error, "read '%s'", path);
-    else if (code == CODE_RESOURCE_EXHAUSTED)
-        error_set(error, code, "cannot read '%s': it has more than %d lines", path, REVOKED_MAX);
-    else if (code != CODE_OK)
-        error_set(
-            error, code,
-            "cannot read '%s': line %zu does not begin with the id of a token. Correct the line, "
-            "and save the file as UTF-8",
-            path, number);
-    free(line);
+    else if (n > 0)
+        code = read_revoked_lines(path, text, revoked, error);
+    free(text);
     fclose(file);
     return code;
 }

@@ -78,7 +78,7 @@ static inline bool principal_sees(const struct principal *principal, const char 
 
 /* -- For the tool, which changes the files while the server runs -- */
 
-/* Reads the first token of a file, as token_extract() does. An empty file is an error. */
+/* Reads the token of a file, as token_extract() does. None, or several, are an error. */
 MUST_USE enum code token_read(const char *path, char text[static TOKEN_TEXT_MAX],
                               struct error *error);
 

@@ -223,6 +223,12 @@ static uint32_t format_of_token(const char *text)
     return end != NULL && *end == ',' ? format : 0;
 }
 
+bool text_has_several_tokens(const char *text)
+{
+    const char *key = strstr(text, TOKEN_KEY_MARK);
+    return key != NULL && strstr(key + 1, TOKEN_KEY_MARK) != NULL;
+}
+
 void token_extract(const char *given, char text[static TOKEN_TEXT_MAX])
 {
     static const char *const prefixes[] = {"export ", "GRADFOLD_TOKEN="};
@@ -235,7 +241,7 @@ void token_extract(const char *given, char text[static TOKEN_TEXT_MAX])
     }
     const char *key = strstr(start, TOKEN_KEY_MARK);
     const char *end = key != NULL ? key : start;
-    end += strcspn(end, SPACES QUOTES);
+    end += text_has_several_tokens(start) ? strlen(end) : strcspn(end, SPACES QUOTES);
     (void)snprintf(text, TOKEN_TEXT_MAX, "%.*s", (int)(end - start), start);
 }
 
@@ -255,6 +261,8 @@ enum code token_parse(const char *text, struct token *token, struct error *error
                          TOKEN_TEXT_MAX - 1);
     if (text[0] == '\0')
         return error_set(error, CODE_INVALID_ARGUMENT, "the token is empty");
+    if (text_has_several_tokens(text))
+        return error_set(error, CODE_INVALID_ARGUMENT, "there are several tokens: give only one");
     if (strpbrk(text, SPACES) != NULL)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "the token contains a space or a line break: copy only the text from "

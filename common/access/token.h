@@ -53,8 +53,11 @@ struct token {
 };
 
 /* Copies a token out of what a user has given, without the spaces, quotes or byte order mark around
- * it, and without the "export GRADFOLD_TOKEN=" that `gradfoldctl token new` prints. */
+ * it, and without the "export GRADFOLD_TOKEN=" that `gradfoldctl token new` prints. Several tokens
+ * are copied together, so that token_parse() refuses them. */
 void token_extract(const char *given, char text[static TOKEN_TEXT_MAX]);
+
+bool text_has_several_tokens(const char *text);
 
 /* Borrows `text`. CODE_INVALID_ARGUMENT: the text is no token; the message begins with "the token"
  * and never contains the key. Does not check that the key is right. */

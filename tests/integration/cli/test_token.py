@@ -202,6 +202,40 @@ class Tokens(Case):
                         "was revoked", self.error("jobs", GRADFOLD_TOKEN=token, **address)
                     )
 
+    def test_each_revoked_id_counts_however_the_ids_are_separated(self):
+        with SecureServer() as server:
+            address = {"GRADFOLD_SERVER": "%s:%d" % server.address}
+            separators = [" ", ",", "; ", "\t", "\r", "\r\n", "\xa0", "\u2028", "\\n", " and "]
+            separators += [" # lost\r", "\r\n\ufeff"]
+            *tokens, kept = [
+                self.new(f"--note={number}", identity=server.identity)
+                for number in range(len(separators) + 2)
+            ]
+            ends = [*separators, f" # replaced by {self.id_of(kept)}"]
+            listed = "".join(self.id_of(token) + end for token, end in zip(tokens, ends))
+            pathlib.Path(server.identity, "revoked").write_bytes(listed.encode())
+            for token in tokens:
+                self.assertIn("was revoked", self.error("jobs", GRADFOLD_TOKEN=token, **address))
+            self.run_tool("jobs", GRADFOLD_TOKEN=kept, **address)
+
+    def test_two_tokens_are_refused(self):
+        first, second = self.new("--job=a"), self.new("--job=b")
+        for between in ("\n", " ", ",", "\nexport GRADFOLD_TOKEN="):
+            text = first + between + second
+            file = self.write("tokens", text)
+            for given in ({"GRADFOLD_TOKEN": text}, {"GRADFOLD_TOKEN_FILE": file}):
+                for command in (["jobs"], ["token", "show"]):
+                    logged = self.error(*command, status=USAGE, **given)
+                    self.assertIn("several tokens", logged)
+                    self.assertNotIn(first[-20:], logged)
+
+    def test_a_secret_with_an_invisible_end_is_refused(self):
+        for form in ("{} \n", "{}\t\r\n", "{}\xa0", " {}", "\ufeff{}"):
+            secret = form.format("s" * 32)
+            logged = self.error("token", "init", "new", "--from-secret", stdin=secret, status=USAGE)
+            self.assertIn("begins or ends with a space", logged)
+            self.assertFalse(os.path.exists(self.path("new")))
+
     def test_revoke_fails_if_the_server_would_ignore_it(self):
         self.run_tool("token", "init", "secrets")
         revoke = ("token", "revoke", "--identity=secrets")
@@ -209,6 +243,8 @@ class Tokens(Case):
         for content, reason in (
             (b"3f9a12bc\nlost laptop\n", "line 2 does not begin with the id"),
             ("3f9a12bc\n".encode("utf-16"), "save the file as UTF-8"),
+            ("3f9a12bc\n".encode("utf-16-be"), "zero byte"),
+            (b"3f9a12bc\r\n\r3f9a12b\r", "line 3 does not begin with the id"),
         ):
             listed.write_bytes(content)
             for what in ("01234567", "--all"):
