@@ -19,6 +19,7 @@
 enum {
     HEARTBEAT_MS_MAX = 3000,
     KERNEL_TICK_MS = 10, /* the coarsest clock by which TCP tells the age of an acknowledgement */
+    LOSS_TIMEOUTS = 4,   /* TCP notices a loss within so many retransmission timeouts */
     HEARTBEATS_PER_IDLE = 2 /* two sweeps of net.c for each heartbeat */
 };
 
@@ -84,7 +85,10 @@ static bool has_answered_within(const struct connection *c, uint64_t ms)
         return true;
     if (getsockopt(socket.fd, IPPROTO_TCP, TCP_INFO, &info, &size) != 0)
         return false;
-    return info.tcpi_last_ack_recv <= ms + KERNEL_TICK_MS;
+    if (info.tcpi_last_ack_recv > 0)
+        return info.tcpi_last_ack_recv <= ms + KERNEL_TICK_MS;
+    /* gVisor always reports an age of 0, but it does report that the heartbeat was lost. */
+    return info.tcpi_ca_state != TCP_CA_Loss && ms >= LOSS_TIMEOUTS * (info.tcpi_rto / 1000);
 }
 
 /* The answer counts only at the next sweep. By then, a proxy that has acknowledged the heartbeat for

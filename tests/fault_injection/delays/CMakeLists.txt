@@ -1,5 +1,5 @@
 # The libraries are loaded before a sanitizer has started, so they are built without one.
-foreach(name delays hanging_disk name_server)
+foreach(name delays gvisor hanging_disk name_server)
     add_library(${name} SHARED ${name}.c)
     target_compile_options(${name} PRIVATE -fno-sanitize=all -U_FORTIFY_SOURCE -Wno-pedantic)
     target_link_options(${name} PRIVATE -fno-sanitize=all)

@@ -186,6 +186,18 @@ def test_a_signal_loses_no_step_and_publishes_nothing(start, tmp_path, number):
     assert start(*words).wait_for(r"with the checkpoint of step (\d+)")[1] == steps
 
 
+def test_a_signal_loses_no_step_if_the_kernel_does_not_name_the_workers(start):
+    shell = "sh", "-c", 'python -c "$0"; true', OWN_LOOP
+    words = "--checkpoint-every", "1000000", *shell
+    gvisor = f"{os.environ.get('LD_PRELOAD', '')} {BUILD}/bin/tests/libgvisor.so"
+    command = start(*words, LD_PRELOAD=gvisor)
+    command.wait_for("done 5")
+    command.process.send_signal(signal.SIGTERM)
+    assert command.status() == 143
+    steps = re.findall(r"done (\d+)", command.output())[-1]
+    assert start(*words).wait_for(r"with the checkpoint of step (\d+)")[1] == steps
+
+
 def test_a_signal_that_ends_the_shell_before_it_reaches_the_command_loses_no_step(start, tmp_path):
     waits = "    while step == 4 and not os.path.exists('go'):\n        time.sleep(0.02)\n"
     script = "import os" + OWN_LOOP.replace('print("publishes")\n', waits)

@@ -11,6 +11,7 @@ import struct
 from dataclasses import dataclass
 
 from _gradfold_startup import report
+from gradfold._cli import leftovers
 from gradfold._cli.supervisor import Closed, Message
 
 _CREDENTIALS = struct.Struct("iII")  # struct ucred
@@ -25,6 +26,7 @@ class _Connection:
 
 class Channel:
     def __init__(self, directory: str) -> None:
+        self._mark = f"{report.DIRECTORY}={directory}"
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(os.path.join(directory, report.SOCKET))
         self._listener.listen(socket.SOMAXCONN)
@@ -94,7 +96,7 @@ class Channel:
             while data := connection.socket.recv(1 << 16):
                 connection.received += data
                 if data.endswith(b"\n"):
-                    events += _parse(number, connection)
+                    events += _parse(number, connection, self._mark)
         except BlockingIOError:
             return events
         except ConnectionError:
@@ -104,14 +106,22 @@ class Channel:
         return [*events, Closed(number)]
 
 
-def _parse(number: int, connection: _Connection) -> list[Message]:
-    """The kernel gives the sender's id as this process sees it, also from a container."""
+def _sender(connection: _Connection, own_id: report.Value, mark: str) -> int:
+    """Returns the sender's id as this process sees it, also from a container, or else 0."""
     peer = connection.socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    process: int = _CREDENTIALS.unpack(peer)[0]
+    if process != os.getpid():
+        return process
+    # gVisor before November 2025 names the process that asks. The id that the sender has reported
+    # may be that of another PID namespace, so it must belong to one of the workers' processes.
+    return own_id if isinstance(own_id, int) and own_id in leftovers.find(mark) else 0
+
+
+def _parse(number: int, connection: _Connection, mark: str) -> list[Message]:
     try:
         worker, kind, value = json.loads(connection.received)
-        return [
-            Message(int(worker), report.Kind(kind), value, number, _CREDENTIALS.unpack(peer)[0])
-        ]
+        process = _sender(connection, value, mark) if kind == report.Kind.LIVES else 0
+        return [Message(int(worker), report.Kind(kind), value, number, process)]
     except ValueError, TypeError:  # the sender is of another version
         connection.socket.shutdown(socket.SHUT_WR)
         return []

@@ -37,7 +37,7 @@ class Message(NamedTuple):
     kind: Kind
     value: Value = None
     connection: int = 0
-    process: int = 0  # the sender's id; 0: it is invisible to the command
+    process: int = 0  # of LIVES, the sender's id; 0: it is invisible to the command
 
 
 class Closed(NamedTuple):
