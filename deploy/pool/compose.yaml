@@ -37,7 +37,9 @@ services:
           read -r address _ < <(getent hosts ${COMPOSE_PROJECT_NAME}-server-$$number.) || continue
           [[ $$own != *" $$address "* ]] || exec gradfoldd --state-dir /var/lib/gradfold/$$number
         done
-        echo "cannot start: this container is not one of $$GRADFOLD_SERVER" >&2
+        echo "cannot start: this container is not one of $$GRADFOLD_SERVER. Compose does not" \
+          "reuse the number of a removed container. Run 'docker compose down' without --volumes," \
+          "which keeps the jobs, and then 'docker compose up --detach --wait server'" >&2
         exit 1
     volumes:
       - identity:/identity:ro

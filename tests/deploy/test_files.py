@@ -401,3 +401,16 @@ def test_a_slurm_step_asks_for_cpus_only_if_its_job_has(tmp_path, variable, expe
     done = run("bash", "-c", script, cwd=tmp_path)
     assert done.returncode == 0 and "--exact" not in done.stdout, done.stderr
     assert re.findall(r"--cpus-per-task[= ](\d+)", done.stdout) == expected
+
+
+@pytest.mark.parametrize("number, said", [(3, "/var/lib/gradfold/3"), (4, "'docker compose down'")])
+def test_a_server_of_the_compose_pool_finds_its_directory_or_names_the_remedy(number, said):
+    script = re.search(r"- \|\n(.*?)\n    volumes:", text_of("pool", "compose.yaml"), re.S)[1]
+    script = script.replace("${SERVERS}", "3").replace("${COMPOSE_PROJECT_NAME}", "pool")
+    without_server_2 = f"""
+        hostname() {{ echo 10.0.0.{number}; }}
+        getent() {{ [[ $2 != *-2. ]] && echo "10.0.0.${{2//[^0-9]/}} $2"; }}
+        exec() {{ echo "$@"; exit; }}
+    """
+    done = run("bash", "-ec", without_server_2 + script.replace("$$", "$"))
+    assert said in done.stdout + done.stderr
