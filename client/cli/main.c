@@ -4,6 +4,7 @@
  * machine. It contains the library, so it runs without installation, and needs no Python. */
 #include <limits.h>
 #include <string.h>
+#include <sys/param.h>
 
 #include "base/settings.h"
 #include "command.h"
@@ -173,24 +174,57 @@ static enum exit_status read_and_run(const struct command *command, int argc, ch
     return status;
 }
 
+/* Options may precede the command, and only the command tells which of them take a value. Returns
+ * the index of the command, or of the word that stands in its place. argc: there is none. */
+static int command_position(int argc, char **argv)
+{
+    int found = 0, last = 1;
+    for (int i = 0; i < COMMAND_COUNT; i++) {
+        const int at = 1 + command_line_first_operand(commands[i].options, argc - 1, argv + 1);
+        if (at < argc && strcmp(argv[at], commands[i].name) == 0)
+            found = MAX(found, at); /* an earlier match is the value of an option */
+        last = MAX(last, at);
+    }
+    return found > 0 ? found : last;
+}
+
+static bool is_help(const char *word)
+{
+    return strcmp(word, "help") == 0 || strcmp(word, "--help") == 0 || strcmp(word, "-h") == 0;
+}
+
+static enum exit_status run_command(int argc, char **argv)
+{
+    const int at = command_position(argc, argv);
+    const bool help = at < argc && is_help(argv[at]);
+    if (at + help == argc && is_help(argv[argc - 1])) {
+        print_all_help();
+        return STATUS_DONE;
+    }
+    if (at == argc)
+        return print_failure(STATUS_USAGE,
+                             "the command is missing; `gradfoldctl help` lists the commands");
+    const struct command *command = find_command(argv[at + help]);
+    if (command == NULL && at > 1 && argv[at - 1][0] == '-')
+        print_hint("if that is the value of %.40s, check the option's spelling", argv[at - 1]);
+    if (command == NULL)
+        return STATUS_USAGE;
+    if (help) {
+        print_command_help(command);
+        return STATUS_DONE;
+    }
+    memmove((void *)(argv + 2), (void *)(argv + 1), (size_t)(at - 1) * sizeof *argv);
+    return read_and_run(command, argc - 2, argv + 2);
+}
+
 int main(int argc, char **argv)
 {
-    const char *name = argc > 1 ? argv[1] : NULL;
-    const struct command *command = NULL;
     enum exit_status status = STATUS_DONE;
-    const bool help = name != NULL && (strcmp(name, "help") == 0 || strcmp(name, "--help") == 0 ||
-                                       strcmp(name, "-h") == 0);
-    if (name == NULL)
+    if (argc < 2)
         print_first_steps();
-    else if (help && argc == 2)
-        print_all_help();
-    else if (strcmp(name, "--version") == 0)
+    else if (strcmp(argv[1], "--version") == 0)
         printf("gradfoldctl %s\n", gf_version());
-    else if ((command = find_command(help ? argv[2] : name)) == NULL)
-        status = STATUS_USAGE;
-    else if (help)
-        print_command_help(command);
     else
-        status = read_and_run(command, argc - 2, argv + 2);
+        status = run_command(argc, argv);
     return (int)print_finish(status);
 }

@@ -146,6 +146,20 @@ static enum command_line_outcome read_option(struct command_line *line, char *co
     return set_value(line, option, text, NULL);
 }
 
+int command_line_first_operand(const struct command_option *options, int argc, char *const *argv)
+{
+    int i = 0;
+    for (; i < argc && argv[i][0] == '-' && argv[i][1] != '\0'; i++) {
+        const char *text = NULL;
+        const struct command_option *option = find_option(options, argv[i], &text);
+        const bool takes_next_word = option != NULL && text == NULL &&
+                                     option->kind != OPTION_SWITCH && option->kind != OPTION_PRINT;
+        if (takes_next_word && i + 1 < argc)
+            i++;
+    }
+    return i;
+}
+
 /* Sets an option that is not on the command line from its variable or its default. */
 static enum command_line_outcome read_elsewhere(struct command_line *line,
                                                 const struct command_option *option)

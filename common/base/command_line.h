@@ -45,6 +45,9 @@ enum command_line_outcome command_line_read(struct command_line *line,
                                             char *const *argv);
 void command_line_free(struct command_line *line);
 
+/* Returns the index of the first word that is neither an option nor its value, or else argc. */
+int command_line_first_operand(const struct command_option *options, int argc, char *const *argv);
+
 /* The value of an option. `name` must be in the table. */
 const struct option_value *command_line_value(const struct command_line *line, const char *name);
 const char *command_line_text(const struct command_line *line, const char *name);
