@@ -8,3 +8,7 @@
  * So of each name, only the family with more addresses is used, and IPv4 in a tie. */
 gf_code client_open_all_addresses(gf_client *like, uint32_t timeout_ms, gf_client **all,
                                   gf_error *error);
+
+/* GF_INVALID_ARGUMENT: two addresses of one name, of any family, lead to different servers. An
+ * address that does not answer is no error. */
+gf_code client_check_names(gf_client *client, uint32_t timeout_ms, gf_error *error);

@@ -83,17 +83,23 @@ static struct known_job *known_job_need(struct known_jobs *jobs, struct job_addr
     return known;
 }
 
+gf_code job_refuse_second_copy(struct job_address address, const struct link *other,
+                               gf_error *error)
+{
+    return report(error, GF_ALREADY_EXISTS,
+                  "cannot use job '%.80s' on %.60s: %.60s has it. Its workers have different lists "
+                  "of servers. Give all the same list, in the same order. If both servers have the "
+                  "job, save each copy with `gradfoldctl export --server ADDRESS JOB FILE`, and "
+                  "then delete the unwanted one",
+                  address.job, address.link->text, other->text);
+}
+
 /* known: NULL is allowed. */
 static gf_code known_job_check(const struct known_job *known, gf_error *error)
 {
     if (known == NULL || known->also_on == NULL)
         return GF_OK;
-    return report(
-        error, GF_ALREADY_EXISTS,
-        "cannot use job '%.80s' on %.60s: it is on %.60s, too. Its workers have "
-        "different lists of servers. Give all the same list, in the same order, and "
-        "delete the job where it does not belong: gradfoldctl delete --server ADDRESS JOB",
-        known->address.job, known->address.link->text, known->also_on->text);
+    return job_refuse_second_copy(known->address, known->also_on, error);
 }
 
 gf_code known_jobs_id(gf_client *client, struct job_address address, uint64_t *id, gf_error *error)
@@ -179,17 +185,23 @@ struct question {
 };
 
 /* A part with the same name and a different number lies on another server by design. */
+bool parts_include(const Gradfold__V1__ListJobsResult *parts, struct job_address address,
+                   uint32_t number)
+{
+    for (size_t i = 0; i < parts->n_jobs && i < parts->n_numbers; i++)
+        if (parts->numbers[i] == number && strcmp(parts->jobs[i], part_name(address)) == 0)
+            return true;
+    return false;
+}
+
 static gf_code question_accept(struct link *link, struct request *request,
                                const Gradfold__V1__Response *response, gf_error *error)
 {
     const struct question *question = (struct question *)request;
-    const Gradfold__V1__ListJobsResult *parts = response->list_jobs;
     struct known_job *known = known_job_find(&question->client->known_jobs, question->address);
     (void)error;
-    for (size_t i = 0; known != NULL && i < parts->n_jobs && i < parts->n_numbers; i++)
-        if (parts->numbers[i] == question->number &&
-            strcmp(parts->jobs[i], question->address.part) == 0)
-            known->also_on = link;
+    if (known != NULL && parts_include(response->list_jobs, question->address, question->number))
+        known->also_on = link;
     return GF_OK;
 }
 

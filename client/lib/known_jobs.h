@@ -8,7 +8,8 @@
  *
  * What can go wrong:
  *   3  another server is slow or down. gf_job_create() waits only briefly. If the answer comes
- *      later, and the server has the part, the next push or pull fails. */
+ *      later, and the server has the part, the next push or pull fails. Some new jobs need all
+ *      answers: see lib/new_model.h. */
 #pragma once
 
 #include <stdatomic.h>
@@ -16,8 +17,8 @@
 #include "base/list.h"
 #include "base/servers.h"
 #include "gradfold/job.h"
+#include "link/request.h"
 
-struct link;
 struct spread_job;
 
 struct known_jobs {
@@ -82,6 +83,14 @@ struct spread_job *known_jobs_spread(gf_client *client, const char *job, const g
  * lock. */
 gf_code known_jobs_ask_others(gf_client *client, struct job_address address, uint32_t number,
                               gf_error *error);
+
+/* Does a server's list of the job's parts have the part with this name and number? */
+bool parts_include(const Gradfold__V1__ListJobsResult *parts, struct job_address address,
+                   uint32_t number);
+
+/* Reports GF_ALREADY_EXISTS: the server of `other` has the part that belongs on address.link. */
+gf_code job_refuse_second_copy(struct job_address address, const struct link *other,
+                               gf_error *error);
 
 /* Forgets a part. part NULL: all parts of the job. job NULL: all jobs. Hold the lock. */
 void known_jobs_forget(gf_client *client, const char *job, const char *part);

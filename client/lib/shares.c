@@ -318,44 +318,6 @@ static gf_code check_versions(const struct shares *shares, gf_error *error)
     return code;
 }
 
-/* Returns the link to one of several servers with one name. NULL: there is none. */
-static const struct link *find_namesake(gf_client *all)
-{
-    Gradfold__V1__Request *message =
-        REQUEST(list_jobs, LIST_JOBS, &(Gradfold__V1__ListJobs)GRADFOLD__V1__LIST_JOBS__INIT);
-    gf_op *ops[SERVERS_MAX] = {NULL};
-    const struct link *found = NULL, *last = NULL;
-    for (size_t i = 0; i < all->n_links; i++)
-        call_submit(all, &all->links[i], message, BRIEF_MS, &ops[i], NULL);
-    for (size_t i = 0; i < all->n_links; i++) {
-        const struct link *link = &all->links[i];
-        if (ops[i] != NULL && gf_op_wait(ops[i], NULL) == GF_OK && link->address.shares_name) {
-            if (last != NULL && strcmp(last->address.host, link->address.host) == 0 &&
-                strcmp(last->address.port, link->address.port) == 0 &&
-                last->server.server_id != link->server.server_id)
-                found = link;
-            last = link;
-        }
-        gf_op_free(ops[i]);
-    }
-    return found;
-}
-
-/* Each connection to such a name could reach a different share. */
-static gf_code check_names(const struct shares *shares, gf_error *error)
-{
-    gf_client *all = NULL;
-    gf_code code = client_open_all_addresses(shares->client, shares->timeout_ms, &all, error);
-    const struct link *namesake = all != NULL ? find_namesake(all) : NULL;
-    if (namesake != NULL)
-        code = report(error, GF_INVALID_ARGUMENT,
-                      "the name '%.100s' leads to several servers. List each server by a name of "
-                      "its own, such as \"pool-{0..3}\"",
-                      namesake->address.host);
-    gf_close(all);
-    return code;
-}
-
 static gf_code share_create_start(struct shares *shares, const gf_job_args *args,
                                   const struct spread_layout *layout, uint32_t i, gf_error *error)
 {
@@ -452,8 +414,8 @@ gf_code shares_create(gf_client *client, const gf_job_args *args, gf_job **job, 
         code = check_rules(args, error);
     if (code == GF_OK)
         code = spread_layout_init(&layout, args->nodes, args->n_nodes, shares.n, error);
-    if (code == GF_OK)
-        code = check_names(&shares, error);
+    if (code == GF_OK) /* each connection to a name of several servers could reach another share */
+        code = client_check_names(client, args->timeout_ms, error);
     if (code == GF_OK)
         code = shares_find(&shares, false, error);
     if (code == GF_OK)

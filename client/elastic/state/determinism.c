@@ -47,7 +47,8 @@ const char *determinism_abandon_new_job(gf_loop *loop)
         return "";
     if (job_abandon(&loop->job))
         return "The job was deleted, so a corrected program starts from the beginning";
-    return "The job was kept. Delete it if all its workers run this program";
+    return "The job was kept. If all its workers run this program, export what you need and "
+           "delete the job";
 }
 
 /* After a failure in the first steps, tries to delete the job, and appends the outcome to the error
