@@ -2,6 +2,7 @@
 
 #include <stdlib.h>
 
+#include "lib/pull.h"
 #include "link/clock.h"
 #include "link/keep_alive.h"
 #include "link/report.h"
@@ -133,9 +134,14 @@ static gf_code op_outcome(const struct gf_op *op, gf_error *error)
     const struct request *parts[] = {op->push, op->pull, op->other};
     if (op->plan != NULL)
         return op->plan->outcome(op, error);
-    for (size_t i = 0; i < 3; i++)
-        if (parts[i] != NULL && parts[i]->outcome.code != GF_OK)
-            return report_copy(error, &parts[i]->outcome);
+    for (size_t i = 0; i < 3; i++) {
+        if (parts[i] == NULL || parts[i]->outcome.code == GF_OK)
+            continue;
+        const gf_code code = report_copy(error, &parts[i]->outcome);
+        if (op->pull != NULL && pull_has_written(op->pull))
+            pull_report_written(error);
+        return code;
+    }
     return report_ok(error);
 }
 

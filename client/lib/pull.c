@@ -40,6 +40,8 @@ struct pull_request {
     Gradfold__V1__OwnPush own_push; /* has_round: the handle has pushed to the part */
     gf_view *view; /* owned until the caller takes it; NULL: the sums go to the caller's memory */
     bool copies_view; /* the sums may come as a view, and are then copied to the caller's memory */
+    bool is_of_program; /* false for the pulls of elastic loops and collectives */
+    bool has_written; /* some attempt has accepted an answer whose sums go to the caller's memory */
     gf_pull_result result;
     uint64_t origin; /* names partly received sums for the server; 0: they cannot be continued */
 };
@@ -300,6 +302,7 @@ static gf_code pull_take_sums(struct pull_request *pull, struct link *link,
         code = result->has_segment                       ? pull_take_view(pull, link, sums, error)
                : pull->view != NULL && result->skip == 0 ? pull_keep(pull, error)
                                                          : pull_aim(pull, error);
+    pull->has_written |= code == GF_OK && pull->view == NULL;
     if (code == GF_OK && result->skip > 0)
         iov_advance(request->into, request->n_into, &link->body.at, result->skip);
     for (size_t i = 0; i < pull->n && code == GF_OK; i++) {
@@ -435,8 +438,8 @@ gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct pul
     pull->n = args->n_gradients;
     pull->no_wait = args->no_wait;
     pull->view = args->view ? view_new() : NULL;
-    const bool is_of_program = options.link == NULL && !options.is_chunk;
-    pull->copies_view = (options.is_paired || is_of_program) && !args->view &&
+    pull->is_of_program = options.link == NULL && !options.is_chunk;
+    pull->copies_view = (options.is_paired || pull->is_of_program) && !args->view &&
                         is_worth_a_view(args, options.is_chunk);
     if (options.blob != NULL)
         pull->blob = *options.blob;
@@ -470,6 +473,23 @@ void pull_set_own_push(struct request *request, uint64_t round, uint32_t worker,
     SET(own, round, round);
     SET(own, worker, worker);
     own->has_has_conflict = own->has_conflict = has_conflict;
+}
+
+bool pull_has_written(const struct request *request)
+{
+    const struct pull_request *pull = (const struct pull_request *)request;
+    return pull->is_of_program && pull->has_written;
+}
+
+void pull_report_written(gf_error *error)
+{
+    static const char note[] =
+        ". The pull has begun to write into its arrays, so their values are undefined";
+    if (error == nullptr)
+        return;
+    const gf_error plain = *error;
+    report(error, plain.code, "%.*s%s", (int)(sizeof plain.message - sizeof note), plain.message,
+           note);
 }
 
 void pull_take_result(struct request *request, gf_pull_result *result)

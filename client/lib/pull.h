@@ -32,5 +32,12 @@ struct job_address pull_address(struct request *request);
 /* Sets the message OwnPush. Call it before the submission. */
 void pull_set_own_push(struct request *request, uint64_t round, uint32_t worker, bool has_conflict);
 
+/* Has the request begun to write sums to the caller's memory? Always false for the pulls of elastic
+ * loops and collectives, whose errors say nothing about memory. */
+bool pull_has_written(const struct request *request);
+
+/* Adds to the error of a failed pull that it has written to the caller's memory. NULL is allowed. */
+void pull_report_written(gf_error *error);
+
 /* Returns the result of a successful pull. The first call gives the view to the caller. */
 void pull_take_result(struct request *request, gf_pull_result *result);

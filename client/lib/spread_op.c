@@ -89,6 +89,7 @@ struct spread_op {
     bool overlaps;        /* the pulls go out among the pieces */
     bool has_asked_newest;
     bool has_asked_sums;
+    bool has_written; /* a slice has begun to arrive in the caller's memory */
 };
 
 static struct side *side_of(struct spread_op *op, enum role role)
@@ -505,6 +506,8 @@ static void step_ended(struct request *request)
     struct side *side = side_of(op, step->role);
     list_remove(&step->entry);
     side->in_flight--;
+    if (step->role == ROLE_SLICES && op->pull.view == nullptr)
+        op->has_written |= pull_has_written(request);
     if (!side->has_ended && !take_answer(op, step, &request->outcome))
         fail_side(op, side, &request->outcome);
     op->n_questions -= step->role == ROLE_BEGUN || step->role == ROLE_BEFORE;
@@ -540,8 +543,11 @@ static gf_code spread_op_outcome(const gf_op *base, gf_error *error)
     const struct spread_op *op = base->planned;
     if (op->pushing.outcome.code == GF_CONFLICT)
         atomic_store(&op->job->after_conflict, op->push.round + 1);
-    return report_copy(error, op->pushing.outcome.code != GF_OK ? &op->pushing.outcome
-                                                                : &op->pulling.outcome);
+    const struct side *side = op->pushing.outcome.code != GF_OK ? &op->pushing : &op->pulling;
+    const gf_code code = report_copy(error, &side->outcome);
+    if (code != GF_OK && op->has_written)
+        pull_report_written(error);
+    return code;
 }
 
 static void spread_op_free(gf_op *base)

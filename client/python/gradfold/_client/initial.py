@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradfold import errors
-from gradfold._client import arrays, leaves, transfer, trees
+from gradfold._client import arrays, leaves, tied_weights, transfer, trees
 from gradfold._client.dtypes import DTYPES, NUMPY
 from gradfold._client.ffi import CODES, CData, ffi
 from gradfold._client.job import Node
@@ -17,15 +17,20 @@ from gradfold._client.trees import Tree
 _NAMED_MAX = 20  # the number of entries that one message names
 
 
-def _refuse_integers(what: str, names: Sequence[str]) -> None:
-    if not names:
-        return
+def _listed(names: Sequence[str]) -> str:
     listed = ", ".join(map(repr, names[:_NAMED_MAX]))
     if len(names) > _NAMED_MAX:
         listed += f" and {len(names) - _NAMED_MAX} more"
+    return listed
+
+
+def _refuse_integers(what: str, names: Sequence[str]) -> None:
+    if not names:
+        return
     raise errors.InvalidArgument(
-        f"{what}: weights are float32 or float64, but these entries are integers: {listed}. "
-        "Convert those that are weights. Leave counters out of the nodes and of `initial`: "
+        f"{what}: weights are float32 or float64, but these entries are integers: "
+        f"{_listed(names)}. Convert those that are weights. Leave counters out of the nodes and of "
+        "`initial`: "
         "{name: t for name, t in model.state_dict().items() if t.is_floating_point()}"
     )
 
@@ -47,7 +52,7 @@ class InitialWeights:
         libraries: After `tensors()`, the library in which a pull returns each node.
 
     Raises:
-        InvalidArgument: Some arrays are not floats.
+        InvalidArgument: Some arrays are not floats, or share their memory.
     """
 
     def __init__(self, job: str, tree: Tree):
@@ -55,8 +60,9 @@ class InitialWeights:
         self._leaves, structure = transfer.flatten_tensors(trees.as_container(tree, "initial"))
         self._keys = transfer.keys_of(structure)
         self._arrays: list[tuple[NDArray[Any], LeafType]] = []
-        for leaf in self._leaves:
+        for key, leaf in zip(self._keys, self._leaves):
             leaves.refuse_masked(leaf, self._what)
+            leaves.refuse_freed(leaf, f"{self._what}: {key!r}")
             self._arrays.append(leaves.any_to_numpy(leaves.dense(leaf)))
         integers = [
             str(key)
@@ -64,7 +70,18 @@ class InitialWeights:
             if array.dtype.kind in "iub" and not leaf_type.detail and leaf_type.library != "number"
         ]
         _refuse_integers(self._what, integers)
+        tied_weights.refuse(self._what, self._keys, self._leaves)
         self.libraries: dict[int, str] = {}
+        self._required: list[int] = []  # the nodes for which `initial` must have values
+
+    def check_arrays_of_nodes(self, nodes: Sequence[Node], given: Sequence[Any]) -> None:
+        """For nodes that were given as a tree of arrays. Call it before `tensors()`."""
+        tied_weights.refuse(self._what, [node.name for node in nodes], given)
+        if self._keys:
+            # A description such as jax.ShapeDtypeStruct has no library, and no values to lose.
+            self._required = [
+                i for i, node in enumerate(nodes) if node._library and 0 not in node.shape
+            ]
 
     def tensors(self, nodes: Sequence[Node]) -> tuple[CData, list[object]]:
         """Returns a gf_tensor[], and the owners of its shapes and data, which must live as long."""
@@ -91,6 +108,12 @@ class InitialWeights:
             entry.shape, entry.ndim, entry.data = shape, array.ndim, data
             owners += shape, data
             self.libraries[ids[key]] = leaf_type.library
+        if missing := [nodes[i].name for i in self._required if i not in self.libraries]:
+            raise errors.InvalidArgument(
+                f"{self._what}: `initial` lacks {_listed(missing)}, which would begin at zero, "
+                "whatever the arrays of `nodes` contain. Add the values to `initial`, or zeros if "
+                "you mean that. If a weight is tied to another one, leave it out of the nodes"
+            )
         # The nodes that begin at zero come back like the others.
         frameworks = [name for name in self.libraries.values() if name in ("torch", "jax", "mlx")]
         if frameworks:

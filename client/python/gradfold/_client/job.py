@@ -208,7 +208,7 @@ def _node_like(name: str, leaf: Any) -> Node:
     if isinstance(leaf, Quantized) or is_description:
         return Node(name, leaf.shape, leaf.dtype)
     leaves.refuse_sparse(leaf, f"node {name!r}")
-    array, leaf_type = leaves.any_to_numpy(leaf)
+    array, leaf_type = leaves.any_to_numpy(leaves.readable_like(leaf))
     node = Node(name, array.shape, dtype_of_leaf(array, leaf_type, f"node {name!r}"))
     object.__setattr__(node, "_library", leaf_type.library)
     return node

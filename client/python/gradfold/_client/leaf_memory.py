@@ -168,18 +168,22 @@ def _forbid_resizing(storages: list[Any]) -> None:
 
 
 class _OfTorch(_Finder):
+    def __init__(self, leaves: Sequence[Any]):
+        super().__init__(leaves)
+        self._item_bytes = [leaf.itemsize for leaf in leaves]
+        self._bytes = [leaf.nbytes for leaf in leaves]
+
     def _memory_of(self, leaves: Sequence[Any], use: Use) -> Memory | None:
         tensor = sys.modules["torch"].Tensor
         if any(map(tensor.is_neg, leaves)):
             return None
-        if not all(map(_is_on_cpu, leaves)):
+        if not all(map(_is_on_cpu, leaves)) or not all(map(tensor.is_contiguous, leaves)):
             if use is Use.WRITE:
                 return None
-            leaves = list(map(tensor.cpu, map(tensor.detach, leaves)))
-        if not all(map(tensor.is_contiguous, leaves)):
-            if use is Use.WRITE:
-                return None
-            leaves = list(map(tensor.contiguous, map(tensor.detach, leaves)))
+            # Unlike the copies, as_strided() raises a RuntimeError if a storage is too small.
+            strides = map(tensor.stride, leaves)
+            views = map(tensor.as_strided, map(tensor.detach, leaves), self._shapes, strides)
+            leaves = list(map(tensor.contiguous, map(tensor.cpu, views)))
         addresses = list(map(tensor.data_ptr, leaves))
         if not all(addresses):
             without_memory = itertools.compress(leaves, map(operator.not_, addresses))
@@ -187,6 +191,10 @@ class _OfTorch(_Finder):
                 return None
         # An assignment to `tensor.data` would free memory that only the tensor keeps.
         storages = list(map(tensor.untyped_storage, leaves))
+        offsets = map(operator.mul, map(tensor.storage_offset, leaves), self._item_bytes)
+        ends = map(operator.add, offsets, self._bytes)
+        if any(map(operator.gt, ends, map(sys.modules["torch"].UntypedStorage.nbytes, storages))):
+            return None  # a storage was freed or shrunk
         if use is Use.WRITE:
             _forbid_resizing(storages)
         return Memory(bulk.packed(addresses), storages)

@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+_DEVICES_WITH_STORAGES = ("cuda", "mps", "xpu")  # the storage of a lazy device says nothing
+
 
 class LeafType(NamedTuple):
     """What is needed to make an array of the program from its bytes.
@@ -83,9 +85,47 @@ def refuse_sparse(leaf: object, what: str) -> None:
         )
 
 
+def is_freed(leaf: Any) -> bool:
+    """Returns True for a tensor of PyTorch whose storage is too small for its elements.
+
+    FSDP and offloading libraries free a tensor with `untyped_storage().resize_(0)`. PyTorch then
+    reads and writes memory that is not the tensor's, without an error.
+    """
+    if not is_instance(leaf, "torch", "Tensor"):
+        return False
+    if leaf.is_sparse:
+        return is_freed(leaf._indices()) or is_freed(leaf._values())
+    if is_sparse(leaf):
+        return not leaf.is_mkldnn and is_freed(leaf.values())
+    if leaf.numel() == 0 or not (leaf.is_cpu or leaf.device.type in _DEVICES_WITH_STORAGES):
+        return False
+    last = leaf.storage_offset()
+    for size, stride in zip(leaf.shape, leaf.stride()):
+        last += (size - 1) * stride
+    return bool((last + 1) * leaf.element_size() > leaf.untyped_storage().nbytes())
+
+
+def refuse_freed(leaf: object, what: str) -> None:
+    if is_freed(leaf):
+        raise TypeError(
+            f"{what}: the tensor's storage was freed or shrunk, as FSDP and offloading do. Use the "
+            "tensor while it has its memory, or a clone() from that time"
+        )
+
+
+def readable_like(leaf: Any) -> Any:
+    """For a leaf of which only the shape and the dtype matter: replaces a freed tensor."""
+    if is_freed(leaf):
+        return leaf.new_zeros((), device="cpu").expand(leaf.shape)
+    return leaf
+
+
 def dense(leaf: Any) -> Any:
     """Returns a sparse tensor of PyTorch as a dense one, and anything else as it is."""
-    return leaf.to_dense() if is_sparse(leaf) else leaf
+    if not is_sparse(leaf):
+        return leaf
+    refuse_freed(leaf, "cannot read a sparse tensor")
+    return leaf.to_dense()
 
 
 def _from_torch(tensor: Any) -> tuple[NDArray[Any], LeafType]:
@@ -94,6 +134,7 @@ def _from_torch(tensor: Any) -> tuple[NDArray[Any], LeafType]:
         raise TypeError("the tensor is sparse: use to_dense()")
     if tensor.is_quantized or tensor.is_meta:
         raise TypeError(f"the tensor is {'quantized' if tensor.is_quantized else 'without data'}")
+    refuse_freed(tensor, "cannot read a tensor")
     tensor = tensor.detach().cpu().resolve_conj().resolve_neg()
     try:
         # Without `force`, a ZeroTensor is refused. That is the gradient of torch.sgn().
@@ -224,6 +265,7 @@ def fill(leaf: Any, value: Any) -> bool:
     elif is_instance(leaf, "torch", "Tensor") and is_instance(value, "torch", "Tensor"):
         is_expanded = 0 in leaf.stride() and leaf.numel() > 1
         if (leaf.dtype, leaf.shape) == (value.dtype, value.shape) and not is_expanded:
+            refuse_freed(leaf, "cannot load a tensor of the state")
             leaf.detach().copy_(value)
             return True
     return False

@@ -18,6 +18,8 @@ WAIT_SLICE_MS = 100  # Ctrl-C takes effect between two waits. Requests continue 
 
 _FIRST_OPERATIONS = 16  # wait_any() searches the first 16 operations, then the first 256, and so on
 
+_CANCELLED = "the operation was cancelled. If it has a pull, that may have written to `into`"
+
 _submission_of = operator.attrgetter("_submission")
 _guard_of = operator.attrgetter("guard")
 _slot_of = operator.attrgetter("_slot")
@@ -105,7 +107,7 @@ class Submission[Result]:
         if self.done:
             self._read_outcome()
         else:
-            self._keep(errors.Cancelled("the operation was cancelled"), None)
+            self._keep(errors.Cancelled(_CANCELLED), None)
         if not self._readers and not self.waiting:
             self._free_handle()
             self._arguments = []

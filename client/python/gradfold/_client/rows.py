@@ -42,6 +42,7 @@ def _checked_ids(given: Any, what: str) -> Ids:
     if type(given) is np.ndarray and given.dtype == _INT64:  # the usual case
         return np.asarray(given, order="C")
     leaves.refuse_masked(given, what)
+    leaves.refuse_freed(given, what)
     ids, leaf_type = leaves.any_to_numpy(given)
     if ids.size > 0 and (ids.dtype.kind not in "iu" or leaf_type.detail):
         raise TypeError(f"{what}: ids must be integers, not {leaf_type.detail or ids.dtype}")
@@ -55,6 +56,7 @@ def _of_sparse(tensor: Any, table: Node, what: str) -> Rows:
     """Does not coalesce, because that would round the sum of a repeated row."""
     if tensor.shape != table.shape:
         raise errors.ShapeMismatch(f"{what}: shape {tuple(tensor.shape)}, expected {table.shape}")
+    leaves.refuse_freed(tensor, what)
     tensor = tensor.detach()
     if tensor.layout != sys.modules["torch"].sparse_coo:
         tensor = tensor.to_sparse_coo()
@@ -84,6 +86,7 @@ def pushed(leaf: Any, table: Node) -> tuple[Ids, NDArray[Any], LeafType | None]:
         values = np.asarray(leaf.values, NUMPY[table.dtype])
     else:
         leaves.refuse_masked(leaf.values, what)
+        leaves.refuse_freed(leaf.values, what)
         values, leaf_type = leaves.any_to_numpy(leaf.values)
     shape = ids.shape + table.shape[1:]
     if values.shape not in (shape, flat_shape) and not values.size == math.prod(shape) == 0:

@@ -30,6 +30,7 @@ from gradfold._client.leaves import (
     LeafType,
     any_to_numpy,
     is_instance,
+    refuse_freed,
     refuse_masked,
     refuse_sparse,
 )
@@ -446,8 +447,9 @@ class Layout:
 
     def _checked_target(self, leaf: Any, index: int, shape: tuple[int, ...]) -> Any:
         """Returns the memory of a leaf, which must have the shape and the dtype of its node."""
-        target = _memory_of_target(leaf)
         what, node = f"cannot pull {self._title(index)}", self.nodes[index]
+        refuse_freed(leaf, what)
+        target = _memory_of_target(leaf)
         if is_instance(leaf, "torch", "Tensor") and leaf.is_neg():
             raise ValueError(f"{what}: the tensor is a negated view. Use tensor.resolve_neg()")
         arrays.check_writeable(target, what)
@@ -481,6 +483,7 @@ def _contribution(leaf: Any, node: Node) -> tuple[Array, LeafType]:
         )
     refuse_masked(leaf, what)
     refuse_sparse(leaf, what)
+    refuse_freed(leaf, what)
     array, leaf_type = any_to_numpy(arrays.with_dtype_of_node(leaf, node.dtype))
     if type(leaf) in (int, float):
         leaf_type = LeafType("number")
@@ -661,6 +664,7 @@ class Pull:
     ):
         if not layout.nodes:
             raise ValueError("cannot pull: no node is given")
+        self.has_into = targets is not None and not view
         self._layout = layout
         self._libraries = libraries if view or targets is None else []
         self._sums: Sequence[Array]

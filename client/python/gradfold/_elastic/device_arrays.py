@@ -105,6 +105,7 @@ def describe(leaf: Any) -> tuple[DeviceArray, LeafType] | None:
     read. These are small.
     """
     if _is_torch_on_device(leaf):
+        leaves.refuse_freed(leaf, "cannot read a tensor")
         sample = sys.modules["torch"].empty((), dtype=leaf.dtype, device="cpu")
         element, leaf_type = leaves.any_to_numpy(sample)
     elif _is_jax_on_device(leaf) and isinstance(leaf.dtype, np.dtype):
