@@ -485,7 +485,7 @@ void pull_report_written(gf_error *error)
 {
     static const char note[] =
         ". The pull has begun to write into its arrays, so their values are undefined";
-    if (error == nullptr)
+    if (error == NULL)
         return;
     const gf_error plain = *error;
     report(error, plain.code, "%.*s%s", (int)(sizeof plain.message - sizeof note), plain.message,

@@ -506,7 +506,7 @@ static void step_ended(struct request *request)
     struct side *side = side_of(op, step->role);
     list_remove(&step->entry);
     side->in_flight--;
-    if (step->role == ROLE_SLICES && op->pull.view == nullptr)
+    if (step->role == ROLE_SLICES && op->pull.view == NULL)
         op->has_written |= pull_has_written(request);
     if (!side->has_ended && !take_answer(op, step, &request->outcome))
         fail_side(op, side, &request->outcome);

@@ -202,26 +202,22 @@ def test_epochs_that_are_counted_from_a_wrong_length_are_refused():
     assert train(*new_steps(ShortLength()), epochs=2)[-1] == 5
 
 
-class FusedDivision(torch.autograd.Function):
-    forward = backward = staticmethod(lambda _, tensor: tensor / 2)
-
-
-DIVISIONS = {
-    "plain": lambda loss: loss / 2,
-    "fused": FusedDivision.apply,
-    "of stacked terms": lambda loss: torch.stack([loss / 2, loss / 20]).sum(),
-    "before a guard": lambda loss: torch.where(loss.isfinite(), loss / 2, 0).clamp(max=9),
-}
-
-
-@pytest.mark.parametrize("divide", DIVISIONS.values(), ids=DIVISIONS)
-def test_accelerate_must_get_a_divided_loss(divide):
+def test_the_first_loss_that_is_not_zero_shows_whether_accelerate_gets_it_divided():
     accelerate = pytest.importorskip("accelerate")
     accelerator = accelerate.Accelerator(cpu=True)
+
+    def train_with(divisor):
+        steps, loss_of, optimizer = new_steps()
+
+        def backward(loss):
+            accelerator.backward(loss, gradient=torch.tensor(1 / divisor))
+            steps.report(loss)
+
+        return train(steps, lambda rows: loss_of(rows) * rows.max(), optimizer, 2, None, backward)
+
     try:
         with pytest.raises(TypeError, match="does not divide the loss"):
-            train(*new_steps(), 2, backward=lambda loss: accelerator.backward(loss))
-        made = train(*new_steps(), 2, backward=lambda loss: accelerator.backward(divide(loss)))
-        assert made[-1] == 1
+            train_with(1)
+        assert train_with(2)[-1] == 1
     finally:
         accelerate.state.AcceleratorState._reset_state(True)

@@ -44,7 +44,7 @@ def _in_own_loop(script, job, leaves, _):
         script.before_step(step)
         for batch in steps.batches():
             if not script.drops(batch):
-                steps.backward(script.model(**batch)["loss"])
+                script.backward(steps, script.model(**batch)["loss"])
         optimizer.step()
         script.after_update(step)
         if leaves and step + 1 == FIRST_WORKER_STEPS:
@@ -56,6 +56,9 @@ def _in_trainer(script, job, leaves, folder):
         def on_step_begin(self, args, state, control, **_):
             script.before_step(state.global_step)
 
+        def on_substep_end(self, args, state, control, **_):
+            script.after_substep()
+
         def on_step_end(self, args, state, control, **_):
             script.after_update(state.global_step - 1)
             control.should_training_stop |= leaves and state.global_step == FIRST_WORKER_STEPS
@@ -64,12 +67,14 @@ def _in_trainer(script, job, leaves, folder):
         def training_step(self, model, inputs, num_items_in_batch=None):
             if script.drops(inputs):  # as GLiNER does if the GPU is out of memory
                 return torch.zeros(())
-            return super().training_step(model, inputs, num_items_in_batch)
+            script.before_batch(self)
+            loss = super().training_step(model, inputs, num_items_in_batch)
+            script.after_batch(self)
+            return loss
 
     arguments = transformers.TrainingArguments(
         folder,
         per_device_train_batch_size=BATCH,
-        gradient_accumulation_steps=ACCUMULATION,
         max_steps=STEPS,
         train_sampling_strategy="sequential",
         dataloader_num_workers=script.loader_processes,
@@ -77,6 +82,7 @@ def _in_trainer(script, job, leaves, folder):
         report_to=[],
         disable_tqdm=True,
         use_cpu=True,
+        **{"gradient_accumulation_steps": ACCUMULATION} | script.arguments,
     )
     trainer = Trainer(
         script.model,

@@ -56,6 +56,11 @@ class Script:
     loader_processes: int = 0
     scheduler: Callable = lambda optimizer: None  # only in a script's own loop, as is the next one
     kept: object = None  # a variable that is not in the model
+    backward: Callable = lambda steps, loss: steps.backward(loss)  # only with Steps
+    before_batch: Callable = lambda trainer: None  # in a Trainer's training_step(), as is the next
+    after_batch: Callable = lambda trainer: None
+    after_substep: Callable[[], object] = lambda: None  # in a Trainer's callback
+    arguments: dict = dataclasses.field(default_factory=dict)  # of a Trainer
 
 
 def new_script(is_successor):
@@ -90,6 +95,7 @@ SITUATIONS = {}  # by name: the function, and the outcome for each loop
 
 
 NO_TRAINER = Outcome("no trainer")  # the situation exists only in a script's own loop
+NO_STEPS = Outcome("no steps")  # the situation exists only in a Trainer
 
 
 def situation(outcome, trainer=None):
@@ -643,6 +649,110 @@ def copies_of_the_weights_for_evaluations(script):
             own.load_state_dict(model.state_dict())
 
     script.before_step = copy_weights
+
+
+# -- A script's own backward pass, under Accelerate -----------------------------------------------
+
+
+def _accelerate(script, used, reported=lambda loss: loss):
+    import accelerate
+
+    accelerator = accelerate.Accelerator(cpu=True)
+
+    def backward(steps, loss):
+        accelerator.backward(used(loss))
+        if reported:
+            steps.report(reported(loss))
+
+    script.backward = backward
+
+
+@situation(RIGHT, NO_TRAINER)
+def accelerate_gets_a_divided_loss(script):
+    _accelerate(script, lambda loss: loss / ACCUMULATION)
+
+
+@situation(RIGHT, NO_TRAINER)
+def accelerate_gets_a_loss_that_is_divided_early(script):
+    _accelerate(script, lambda loss: (loss / ACCUMULATION).exp().log())
+
+
+@situation(refused("does not divide the loss.*It has got"), NO_TRAINER)
+def accelerate_gets_an_undivided_mean(script):
+    _accelerate(script, lambda loss: (loss * BATCH) / BATCH)
+
+
+@situation(refused("does not divide the loss.*It has got"), NO_TRAINER)
+def accelerate_gets_an_undivided_loss_with_an_unreported_term(script):
+    _accelerate(script, lambda loss: loss - 0.1 * loss.square())
+
+
+@situation(refused("reports no loss to compare"), NO_TRAINER)
+def accelerate_gets_a_loss_that_is_not_reported(script):
+    _accelerate(script, lambda loss: loss, reported=None)
+
+
+# -- A Trainer's own training_step() ---------------------------------------------------------------
+
+_CHANGES_GRAD = refused("training_step.. changes `.grad`")
+
+
+def _clip(script, norm=0.1):
+    return nn.utils.clip_grad_norm_(script.model.parameters(), norm)
+
+
+@situation(NO_STEPS, _CHANGES_GRAD)
+def gradient_clipped_by_a_limit_that_it_has_not_reached(script):
+    script.after_batch = lambda _: _clip(script, 100)
+
+
+@situation(NO_STEPS, _CHANGES_GRAD)
+def gradient_scaled_through_its_data(script):
+    script.after_batch = lambda _: script.model.head.weight.grad.data.mul_(0.9)
+
+
+@situation(NO_STEPS, _CHANGES_GRAD)
+def gradient_cleared_before_each_batch(script):
+    script.before_batch = lambda _: script.model.zero_grad()
+
+
+@situation(NO_STEPS, _CHANGES_GRAD)
+def gradient_clipped_after_the_last_batch(script):
+    script.after_batch = lambda trainer: trainer.accelerator.sync_gradients and _clip(script)
+
+
+@situation(NO_STEPS, _CHANGES_GRAD)
+def gradient_clipped_in_one_later_step(script):
+    script.after_batch = lambda trainer: trainer.state.global_step == 6 and _clip(script)
+
+
+@situation(NO_STEPS, _CHANGES_GRAD)
+def gradient_scaled_by_a_schedule_that_begins_at_one(script):
+    head = script.model.head
+    script.after_batch = lambda trainer: head.weight.grad.mul_(0.9**trainer.state.global_step)
+
+
+@situation(NO_STEPS, refused("changes `.grad` between the batches"))
+def gradient_clipped_by_a_callback_between_batches(script):
+    script.after_substep = lambda: _clip(script)
+
+
+@situation(NO_STEPS, RIGHT)
+def gradient_masked_after_each_batch(script):
+    script.model.norm = nn.BatchNorm2d(4)
+    script.model.first.bias.requires_grad_(False)  # BatchNorm would leave it only rounding errors
+    script.after_batch = lambda _: script.model.head.weight.grad[0].zero_()
+
+
+@situation(NO_STEPS, RIGHT)
+def gradient_measured_after_each_batch(script):
+    script.after_batch = lambda _: script.model.head.weight.grad.norm().item()
+
+
+@situation(NO_STEPS, warned("can keep only 1 of 2 workers busy"))
+def gradient_clipped_in_steps_of_one_batch(script):
+    script.arguments["gradient_accumulation_steps"] = 1
+    script.after_batch = lambda _: _clip(script)
 
 
 # -- Weights and optimizers ------------------------------------------------------------------------

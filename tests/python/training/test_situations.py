@@ -1,7 +1,7 @@
 # Tests _training/guard.py, trials.py, script.py, outside_arrays.py, extra_state.py, origin.py,
 # samples.py, sketches.py, batch_norm.py, loss_scale.py, _training/weights.py, _trainer/checks.py,
 # findings.py, forgotten.py, forgotten_averages.py, forgotten_schedulers.py, callers.py, survey.py,
-# optimizer_numbers.py.
+# optimizer_numbers.py, _trainer/accumulation.py, _training/accelerate_backward.py.
 """Steps and the Trainer follow one set of rules. The script without gradfold is the oracle.
 
 Tests client/python/gradfold/_training. A new check there needs a row in situations.py, and a line
@@ -17,7 +17,7 @@ from server import SCALE
 torch = pytest.importorskip("torch")
 situation_loops = pytest.importorskip("situation_loops")
 
-from situations import NO_TRAINER, RIGHT, SAME_BITS, SITUATIONS, Outcome  # noqa: E402
+from situations import NO_STEPS, NO_TRAINER, RIGHT, SAME_BITS, SITUATIONS, Outcome  # noqa: E402
 
 FORKS = ForkServer(["torch._dynamo", "transformers.trainer", "gradfold._trainer", "gradfold.torch"])
 USUAL_WARNINGS = re.compile("has left job|only saved copy")
@@ -83,7 +83,7 @@ def meets(outcome, expected):
         (situation, loop)
         for situation, (_, outcomes) in SITUATIONS.items()
         for loop in situation_loops.LOOPS
-        if outcomes[loop] != NO_TRAINER
+        if outcomes[loop] not in (NO_STEPS, NO_TRAINER)
     ],
 )
 def test_a_script_is_trained_rightly_or_told_what_is_wrong(
@@ -149,6 +149,24 @@ MUTATIONS = [
         ["steps"],
     ),
     ("_training.batch_norm.Statistics.end_step", "nothing", "batch_norm", BOTH),
+    (
+        "_training.accelerate_backward.Divisor._is_undivided",
+        "false",
+        "accelerate_gets_an_undivided_mean",
+        ["steps"],
+    ),
+    (
+        "_trainer.accumulation.AccumulationCheck._compare",
+        "nothing",
+        "gradient_scaled_through_its_data",
+        ["trainer"],
+    ),
+    (
+        "_trainer.accumulation._version_of",
+        "nothing",
+        "gradient_clipped_in_one_later_step",
+        ["trainer"],
+    ),
 ]
 
 

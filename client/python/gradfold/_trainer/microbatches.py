@@ -10,10 +10,11 @@ GRPO's default loss divides by the tokens of the whole generation, which no work
 micro-batch is multiplied by its own tokens, and the sum is divided by the tokens of all.
 """
 
+import contextlib
 import copy
 import itertools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 import torch
@@ -62,6 +63,7 @@ class Microbatches:
     Attributes:
         count: The number of micro-batches in a whole step.
         count_max: The number of units in a whole step.
+        is_weighted: Each micro-batch is multiplied by its own tokens.
         batch_norm: The model's running statistics.
     """
 
@@ -83,7 +85,7 @@ class Microbatches:
                 f"a step can be divided into at most {self.count_max} micro-batches, not into "
                 f"{self.count}. Lower --microbatches, or raise gradient_accumulation_steps"
             )
-        self._is_weighted = is_by_token and self._unit < self._generation and self.count > 1
+        self.is_weighted = is_by_token and self._unit < self._generation and self.count > 1
         self._weight: float = 1.0  # of the last micro-batch
         self.batch_norm = batch_norm.Statistics(trainer.model)
 
@@ -111,8 +113,20 @@ class Microbatches:
             batch = batches[first]  # before the seed, because this may load the batch
             seed(first)
             self._trainer.current_gradient_accumulation_steps = len(batches)
-            losses.append(self._compute_part(training_step, batch, first, 1 + len(further)))
+            span = 1 + len(further)
+            with self._telling_end_of_step(first + span == len(batches)):
+                losses.append(self._compute_part(training_step, batch, first, span))
         return torch.stack([loss.detach() for loss in losses]).sum(0)
+
+    @contextlib.contextmanager
+    def _telling_end_of_step(self, is_last: bool) -> Iterator[None]:
+        """A training_step() recognizes the last batch of a step by `sync_gradients`."""
+        accelerator = self._trainer.accelerator
+        before, accelerator.sync_gradients = accelerator.sync_gradients, is_last
+        try:
+            yield
+        finally:
+            accelerator.sync_gradients = before
 
     def _compute_part(
         self, training_step: Callable[[Any], torch.Tensor], batch: Any, first: int, span: int
@@ -126,7 +140,7 @@ class Microbatches:
         rows = copy.deepcopy(batch)
         if span < self._generation:
             rows = rows[first % self._generation * size :][: span * size]
-        if self._is_weighted:
+        if self.is_weighted:
             trainer.current_gradient_accumulation_steps = span
         vars(trainer).update({patches.TRL_BATCH_COUNT: 0, patches.TRL_GENERATED: []})
         args.steps_per_generation = span
@@ -134,7 +148,7 @@ class Microbatches:
             loss: torch.Tensor = torch.stack([training_step(rows) for _ in range(span)]).sum()
         finally:
             args.steps_per_generation = self._generation
-        if not self._is_weighted:
+        if not self.is_weighted:
             return loss
         tokens = float(getattr(trainer, patches.TRL_GENERATED)[0]["num_items_in_batch"])
         # The constant keeps the sum within the range of float16.
@@ -145,7 +159,7 @@ class Microbatches:
     def take_statistics(self, index: int | None = None) -> dict[str, Any]:
         """Returns what a micro-batch pushes besides gradients. Without an index: the `like`."""
         statistics: dict[str, Any] = {}
-        if self._is_weighted:
+        if self.is_weighted:
             statistics["weight"] = torch.tensor([self._weight], dtype=torch.float64, device="cpu")
         statistics["batch_norm"] = self.batch_norm.to_push(index, self.count)
         return statistics

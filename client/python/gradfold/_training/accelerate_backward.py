@@ -2,37 +2,27 @@
 
 import contextlib
 import functools
+import math
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from torch.autograd.function import BackwardCFunction
+import torch
 
 from _gradfold_startup import patches
 from gradfold._elastic.log import log_line
 from gradfold._training.findings import Findings
 
-_SCALING = ("Div", "Dot", "Mul")
-# These nodes pass on a factor of their inputs.
-_PASSING = (
-    *("Add", "Mean", "Nansum", "Neg", "Sub", "Sum"),
-    *(
-        "Alias",
-        "Cat",
-        "Clone",
-        "Index",
-        "Select",
-        "Squeeze",
-        "Stack",
-        "ToCopy",
-        "Unsqueeze",
-        "View",
-    ),
-    *("Clamp", "MaskedFill", "NanToNum", "Where"),
+_REASON = (
+    "accelerator.backward() does not divide the loss, because the Accelerator has "
+    "gradient_accumulation_steps=1"
 )
-_DEPTH = 8
+_REMEDY = (
+    "Call steps.backward() in its place. Or divide each loss by `accumulation`, and pass the whole "
+    "loss to steps.report() before that division"
+)
 
-_watchers: list[Callable[[object], None]] = []  # each gets the losses of accelerator.backward()
+_watchers: list[Callable[[torch.Tensor], None]] = []  # each gets accelerator.backward()'s losses
 
 
 def state() -> Any:
@@ -41,64 +31,78 @@ def state() -> Any:
     return module.GradientState() if module and module.is_initialized() else None
 
 
-def _may_be_divided(node: Any, depth: int = _DEPTH) -> bool:
-    """True if each term of a loss ends with a constant factor. `node` is one of autograd."""
-    kind = node.name().partition("Backward")[0]
-    inputs = [own for own, _ in node.next_functions if own is not None]
-    is_opaque = isinstance(node, BackwardCFunction)  # compiled code, or a fused loss
-    if depth == 0 or is_opaque or (kind in _SCALING and len(inputs) == 1):
-        return True
-    return kind in _PASSING and all(_may_be_divided(own, depth - 1) for own in inputs)
-
-
 @functools.cache  # once in a process
 def _wrap_backward() -> None:
-    def backward(accelerator: object, loss: object, **options: object) -> object:
-        if "gradient" not in options:
-            for watcher in _watchers:
-                watcher(loss)
+    def backward(accelerator: object, loss: torch.Tensor, **options: Any) -> object:
+        for watcher in _watchers:
+            factor = options.get("gradient")
+            watcher(loss.detach() if factor is None else loss.detach() * factor)
         return original(accelerator, loss, **options)
 
     original = patches.wrap(sys.modules["accelerate"].Accelerator, "backward", backward)
 
 
 class Divisor:
-    """Checks the first batch that has gradients without `Steps.backward()`."""
+    """Compares the loss that accelerator.backward() gets with the one that the script reports.
+
+    The first batch that has gradients without `Steps.backward()` decides, unless its loss is zero
+    or not finite.
+    """
 
     def __init__(self, accumulation: int, findings: Findings) -> None:
         self._accumulation, self._findings = accumulation, findings
-        self._has_checked = self._is_undivided = False
+        self._has_checked = False
+        self._losses: list[torch.Tensor] = []  # what accelerator.backward() has got in this batch
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
-        """Looks at the losses that accelerator.backward() gets within the block."""
+        """Notes the losses that accelerator.backward() gets within the block."""
+        self._losses = []
         with contextlib.ExitStack() as stack:
             if not self._has_checked and state() is not None:
                 _wrap_backward()
-                _watchers.append(self._look_at)
-                stack.callback(_watchers.remove, self._look_at)
+                _watchers.append(self._losses.append)
+                stack.callback(_watchers.remove, self._losses.append)
             yield
 
-    def _look_at(self, loss: object) -> None:
-        if node := getattr(loss, "grad_fn", None):
-            self._is_undivided |= not _may_be_divided(node)
+    def check(
+        self, reported: torch.Tensor | float | None, count_batches: Callable[[], int]
+    ) -> None:
+        """Call it after such a batch.
 
-    def check(self) -> None:
-        """Call it after such a batch."""
-        accelerate, has_checked, self._has_checked = state(), self._has_checked, True
-        if has_checked or accelerate is None or accelerate.num_steps == self._accumulation:
+        Args:
+            reported: The sum of what `Steps.report()` has got.
+            count_batches: Returns the number of batches in the step, which can be short.
+        """
+        accelerate = state()
+        if self._has_checked or accelerate is None or accelerate.num_steps == self._accumulation:
+            self._has_checked = True
             return
         if accelerate.num_steps != 1:
             raise ValueError(
                 f"accumulation is {self._accumulation}, but accelerator.backward() divides each "
                 f"loss by {accelerate.num_steps}. Call steps.backward() in its place"
             )
-        reason = (
-            "accelerator.backward() does not divide the loss, because the Accelerator has "
-            "gradient_accumulation_steps=1"
-        )
-        remedy = "Call steps.backward() in its place"
-        if self._is_undivided:
-            self._findings.report(reason, remedy)
+        if not self._losses:  # the script has called a backward() that cannot be watched
+            log_line(f"{_REASON}. Call steps.backward(), unless your script divides it", True)
+        elif reported is None:
+            self._findings.report(f"{_REASON}, and the script reports no loss to compare", _REMEDY)
         else:
-            log_line(f"{reason}. {remedy}, unless your script divides each loss itself", True)
+            used = sum(float(loss.sum()) for loss in self._losses)
+            whole = float(reported)
+            if whole == 0 or not math.isfinite(used + whole):
+                return
+            if self._is_undivided(abs(used / whole), count_batches):
+                values = f"It has got {used:.3g} for a batch whose reported loss is {whole:.3g}"
+                self._findings.report(f"{_REASON}. {values}", _REMEDY)
+        self._has_checked = True
+
+    def _is_undivided(self, ratio: float, count_batches: Callable[[], int]) -> bool:
+        """Is the ratio nearer to 1 than to 1 / batches, on a logarithmic scale?
+
+        A sound script need not hit 1 / batches, as when it divides by the tokens of the whole step.
+        """
+        if ratio <= self._accumulation**-0.5:
+            return False  # without counting, which reads a stream ahead
+        batches = count_batches()
+        return batches > 1 and ratio > batches**-0.5
