@@ -492,7 +492,10 @@ static enum code derive_secrets(const char *folder, const char *secret, struct e
 /* Nobody sees such a character, and the secret would give a different identity with it. */
 static bool has_blank_end(const char *secret)
 {
-    static const char *const blanks[] = {" ", "\t", "\u00a0", "\u200b", "\ufeff"};
+    static const char *const blanks[] = {
+        " ",      "\t",     "\v",     "\f",     "\u00a0", "\u2000", "\u2001", "\u2002", "\u2003",
+        "\u2004", "\u2005", "\u2006", "\u2007", "\u2008", "\u2009", "\u200a", "\u200b", "\u200e",
+        "\u200f", "\u2028", "\u2029", "\u202f", "\u205f", "\u2060", "\u3000", "\ufeff"};
     for (size_t i = 0; i < sizeof blanks / sizeof *blanks; i++) {
         const size_t n = strlen(blanks[i]);
         if (strncmp(secret, blanks[i], n) == 0 ||

@@ -102,11 +102,14 @@ static enum code revoked_add(struct revoked *revoked, const char *id)
             return CODE_RESOURCE_EXHAUSTED;
         revoked->ids = more;
     }
-    revoked->ids[revoked->n++] = (uint32_t)strtoul(id, NULL, 16);
+    char text[TOKEN_ID_MAX] = "";
+    memcpy(text, id, TOKEN_ID_MAX - 1);
+    revoked->ids[revoked->n++] = (uint32_t)strtoul(text, NULL, 16);
     return CODE_OK;
 }
 
-/* Each id before a '#' counts, whatever separates it from the others. */
+/* Each id before a '#' counts, whatever separates it from the others. If `echo ID >>` has added it to
+ * a line without an end, nothing does: the "C" of "UTC" is a digit, too. */
 static enum code read_revoked_line(char *text, struct revoked *revoked)
 {
     static const char digits[] = "0123456789abcdefABCDEF";
@@ -117,8 +120,8 @@ static enum code read_revoked_line(char *text, struct revoked *revoked)
         return CODE_MALFORMED;
     while (code == CODE_OK && *at != '\0') {
         const size_t n = strspn(at, digits);
-        if (n == TOKEN_ID_MAX - 1)
-            code = revoked_add(revoked, at);
+        for (size_t i = n % (TOKEN_ID_MAX - 1); code == CODE_OK && i < n; i += TOKEN_ID_MAX - 1)
+            code = revoked_add(revoked, at + i);
         at += n + strcspn(at + n, digits);
     }
     return code;

@@ -206,7 +206,7 @@ class Tokens(Case):
         with SecureServer() as server:
             address = {"GRADFOLD_SERVER": "%s:%d" % server.address}
             separators = [" ", ",", "; ", "\t", "\r", "\r\n", "\xa0", "\u2028", "\\n", " and "]
-            separators += [" # lost\r", "\r\n\ufeff"]
+            separators += [" # lost\r", "\r\n\ufeff", " revoked at 12:00 UTC", ""]
             *tokens, kept = [
                 self.new(f"--note={number}", identity=server.identity)
                 for number in range(len(separators) + 2)
@@ -230,7 +230,7 @@ class Tokens(Case):
                     self.assertNotIn(first[-20:], logged)
 
     def test_a_secret_with_an_invisible_end_is_refused(self):
-        for form in ("{} \n", "{}\t\r\n", "{}\xa0", " {}", "\ufeff{}"):
+        for form in ("{} \n", "{}\t\r\n", "{}\xa0", " {}", "\ufeff{}", "{}\u3000", "{}\u202f"):
             secret = form.format("s" * 32)
             logged = self.error("token", "init", "new", "--from-secret", stdin=secret, status=USAGE)
             self.assertIn("begins or ends with a space", logged)
