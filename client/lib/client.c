@@ -106,6 +106,7 @@ static gf_client *client_new(size_t n, const gf_options *options)
     list_init(&client->buffers);
     list_init(&client->views);
     list_init(&client->earlier_pushes);
+    list_init(&client->failed_pushes);
     list_init(&client->known_jobs.list);
     if (driver_init(client))
         return client;

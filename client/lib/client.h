@@ -40,6 +40,8 @@ struct gf_client {
     struct mapping *zeros; /* zeroed memory that views show for sums without contributions */
     struct known_jobs known_jobs;
     struct list earlier_pushes;  /* see lib/own_pushes.h */
+    struct list failed_pushes;   /* see lib/failed_pushes.h */
+    void *lent_ranges;           /* a tree of tsearch(): see lib/lent_ranges.h */
     unsigned goodbyes_in_flight; /* see lib/goodbye.c */
 
     struct link_options options; /* has no token and no name; owns the names of files */

@@ -60,6 +60,7 @@ struct own_rounds {
     struct own_round submitted; /* the last one that has not been refused */
     struct own_round standing;  /* the last one that has ended without a refusal */
     enum own_conflict conflict; /* in the round of `submitted` */
+    uint64_t begun_round;       /* the newest round of which the handle knows that it has begun */
     bool holds_weights;         /* the handle has created or described the part, and knows this */
 };
 

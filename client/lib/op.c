@@ -2,6 +2,7 @@
 
 #include <stdlib.h>
 
+#include "lib/lent_ranges.h"
 #include "lib/pull.h"
 #include "link/clock.h"
 #include "link/keep_alive.h"
@@ -40,6 +41,7 @@ static bool op_is_complete(const struct gf_op *op)
 
 void op_complete(struct gf_op *op)
 {
+    lent_ranges_release(op->client, op->lent);
     op->ended_ms = clock_now_ms();
     op->client->driver.news = true;
     atomic_store_explicit(&op->complete, true, memory_order_release);
@@ -48,8 +50,6 @@ void op_complete(struct gf_op *op)
 static void op_part_ended(struct request *request)
 {
     struct gf_op *op = request->owner;
-    if (request == op->push && op->spare != NULL)
-        spare_give_back(op->spare, request->outcome.code != GF_OK);
     if (request == op->push && op->watcher != NULL)
         op->watcher->push_ended(op);
     if (request == op->push && request->outcome.code != GF_OK && op->pull != NULL)
@@ -59,8 +59,13 @@ static void op_part_ended(struct request *request)
         keep_alive_flush(op->push->link); /* nobody waits for the sums any more */
     if (request == op->push && --op->client->pushes_in_flight == 0)
         op->client->driver.news = true;
-    if (--op->in_flight == 0)
-        op_complete(op);
+    if (--op->in_flight > 0)
+        return;
+    if (op->watcher != NULL)
+        op->watcher->ended(op);
+    if (op->spare != NULL) /* the watcher may have read it */
+        spare_give_back(op->spare, op->push->outcome.code != GF_OK);
+    op_complete(op);
 }
 
 static void op_submit_part(struct gf_op *op, struct request *request)
@@ -104,9 +109,11 @@ gf_code op_submit_or_free(gf_op *made, gf_code code, bool background, gf_op **op
 {
     if (code == GF_OK)
         code = op_submit(made, background, error);
-    if (code != GF_OK && made != NULL && made->spare != NULL) {
+    if (code != GF_OK && made != NULL) {
         pthread_mutex_lock(&made->client->lock);
-        spare_give_back(made->spare, false);
+        if (made->spare != NULL)
+            spare_give_back(made->spare, false);
+        lent_ranges_release(made->client, made->lent);
         pthread_mutex_unlock(&made->client->lock);
     }
     if (code != GF_OK) {
@@ -227,6 +234,7 @@ void gf_op_free(gf_op *op)
     request_free(op->push);
     request_free(op->pull);
     request_free(op->other);
+    free(op->lent);
     free(op);
 }
 

@@ -12,11 +12,12 @@
 
 struct gf_op;
 
-/* What a layer above learns of an operation. The first two functions run with the lock. */
+/* What a layer above learns of an operation. The first three functions run with the lock. */
 struct op_watcher {
     /* Before the requests are submitted. An error ends the submission. */
     gf_code (*begin)(struct gf_op *op, bool background, gf_error *error);
     void (*push_ended)(struct gf_op *op);   /* may change the outcome of the push */
+    void (*ended)(struct gf_op *op);        /* all requests have ended; may change their outcome */
     void (*outcome_read)(struct gf_op *op); /* the handle may be closed */
     void (*free)(struct gf_op *op);         /* the handle may be closed */
 };
@@ -37,6 +38,7 @@ struct gf_op {
     struct request *push;
     struct request *pull;
     struct spare *spare;              /* has the tensors of the push; NULL: none */
+    struct lent_ranges *lent;         /* the bytes of buffers that the push reads; NULL: none */
     struct request *other;            /* the request of a call without tensors */
     const struct op_watcher *watcher; /* NULL: none */
     void *watched;                    /* belongs to the watcher */

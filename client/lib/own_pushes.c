@@ -4,6 +4,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "lib/failed_pushes.h"
 #include "lib/pull.h"
 #include "lib/push.h"
 #include "link/report.h"
@@ -40,6 +41,7 @@ void own_pushes_free(gf_client *client)
 {
     list_each (entry, &client->earlier_pushes)
         earlier_push_forget(list_entry(entry, struct earlier_push, entry));
+    failed_pushes_free(client);
 }
 
 static gf_code earlier_push_add(gf_op *op, gf_error *error)
@@ -185,13 +187,24 @@ static void note_open_round(gf_client *client, const struct request *push)
     }
 }
 
-/* A repeat with another new sequence could count twice. */
+/* The next push to the open round tells the server that it cannot have counted before this round. */
+static void note_begun_round(gf_client *client, const struct request *push)
+{
+    struct own_rounds *own = known_jobs_own_rounds(client, push_address(push), false);
+    gf_push_result result;
+    push_result(push, &result);
+    if (own != NULL && own->begun_round < result.round)
+        own->begun_round = result.round;
+}
+
+/* Another client's repeat with a new sequence could count twice. */
 static void name_drawn_sequence(struct request *push)
 {
     const gf_error plain = push->outcome;
     if (plain.code == GF_DEADLINE_EXCEEDED && push_has_drawn_sequence(push))
         report(&push->outcome, plain.code,
-               "%.400s. The push may have counted: repeat it only with the sequence %" PRIu64,
+               "%.340s. The push may have counted. If this client repeats it next, it counts once. "
+               "Otherwise, repeat it only with the sequence %" PRIu64,
                plain.message, push_message(push)->sequence);
 }
 
@@ -219,6 +232,8 @@ static gf_code begin_push(gf_op *op, bool is_asynchronous, gf_error *error)
 static gf_code own_pushes_begin(gf_op *op, bool is_asynchronous, gf_error *error)
 {
     const gf_code code = op->push != NULL ? begin_push(op, is_asynchronous, error) : GF_OK;
+    if (code == GF_OK && op->push != NULL)
+        failed_pushes_match(op->client, op->push);
     if (code != GF_OK || op->pull == NULL)
         return code;
     const struct own_rounds *own = known_jobs_own_rounds(op->client, pull_address(op->pull), false);
@@ -237,6 +252,8 @@ static void own_pushes_end(gf_op *op)
     const Gradfold__V1__Push *message = push_message(op->push);
     const gf_error *outcome = &op->push->outcome;
     name_drawn_sequence(op->push);
+    if (outcome->code == GF_OK)
+        note_begun_round(op->client, op->push);
     if (!message->has_round && outcome->code == GF_OK)
         note_open_round(op->client, op->push);
     if (!message->has_round)
@@ -256,6 +273,21 @@ static void own_pushes_end(gf_op *op)
                               outcome->code);
 }
 
+/* A program repeats the whole call also if only its pull has failed. */
+static void own_pushes_note_failure(gf_op *op)
+{
+    if (op->push == NULL || !push_message(op->push)->final || op->client->is_shut_down)
+        return;
+    const bool has_failed =
+        op->push->outcome.code != GF_OK || (op->pull != NULL && op->pull->outcome.code != GF_OK);
+    if (!has_failed)
+        return;
+    if (!failed_pushes_add(op->client, op->push))
+        report(&op->push->outcome, GF_CLIENT_NO_MEMORY,
+               "no memory to remember a failed push. Repeat it only with the sequence %" PRIu64,
+               push_message(op->push)->sequence);
+}
+
 static void own_pushes_note_seen(gf_op *op)
 {
     struct earlier_push *earlier = op->watched;
@@ -270,5 +302,6 @@ static void own_pushes_release(gf_op *op)
 
 const struct op_watcher own_pushes_watcher = {.begin = own_pushes_begin,
                                               .push_ended = own_pushes_end,
+                                              .ended = own_pushes_note_failure,
                                               .outcome_read = own_pushes_note_seen,
                                               .free = own_pushes_release};

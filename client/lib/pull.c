@@ -306,8 +306,9 @@ static gf_code pull_take_sums(struct pull_request *pull, struct link *link,
     if (code == GF_OK && result->skip > 0)
         iov_advance(request->into, request->n_into, &link->body.at, result->skip);
     for (size_t i = 0; i < pull->n && code == GF_OK; i++) {
-        pull->gradients[i].contributions = TENSOR_LIST_AT(sums, contributions, i);
-        pull->gradients[i].weight = TENSOR_LIST_AT(sums, weights, i);
+        gf_gradient *gradient = &pull->gradients[i];
+        gradient->contributions = result->is_version ? 0 : TENSOR_LIST_AT(sums, contributions, i);
+        gradient->weight = result->is_version ? 0 : TENSOR_LIST_AT(sums, weights, i);
     }
     return code;
 }
@@ -317,7 +318,9 @@ static gf_code pull_accept(struct link *link, struct request *request,
 {
     struct pull_request *pull = pull_of(request);
     const Gradfold__V1__PullResult *result = response->pull;
-    pull->result = (gf_pull_result){.round = result->round, .state = (gf_round_state)result->state};
+    pull->result = (gf_pull_result){.round = result->round,
+                                    .state = (gf_round_state)result->state,
+                                    .is_version = result->is_version != 0};
     gf_code code = constant_check(&gradfold__v1__round_state__descriptor, (int)result->state,
                                   "round state", error);
     if (code != GF_OK)

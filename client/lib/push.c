@@ -8,6 +8,7 @@
 #include <inttypes.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h>
 #include <sys/random.h>
 
 #define XXH_INLINE_ALL
@@ -31,6 +32,8 @@ enum {
     SKIP_BYTES_MIN = 1 << 20, /* smaller bodies are sent again as a whole */
 };
 
+#define EARLIER_REQUEST UINT64_MAX
+
 struct push_request {
     struct request request;
     gf_client *client;
@@ -52,6 +55,9 @@ struct push_request {
     void *joined;        /* a copy of the tensors, to which `body` then points */
     bool is_in_spare;    /* the library has copied the tensors to a buffer */
     bool has_drawn_sequence;
+    /* The connection that has carried the first copy of a push to the open round. 0: no copy was
+     * sent. EARLIER_REQUEST: a failed call has sent one. */
+    uint64_t first_epoch;
     gf_push_result result;
     /* The lists and texts above lie behind this structure. */
 };
@@ -135,12 +141,25 @@ static bool server_reads_buffers(const struct link *link, const struct push_requ
     return push->n_buffers > 0 && link->shared;
 }
 
+/* Only the first copy chooses the number, because the server may have added that copy since. */
+static void push_set_earliest_round(struct push_request *push)
+{
+    if (!push->message.any_round || push->first_epoch != 0)
+        return;
+    const struct own_rounds *own =
+        known_jobs_own_rounds(push->client, push_address(&push->request), false);
+    SET(&push->message, earliest_round,
+        MAX(push->message.earliest_round, own != NULL ? own->begun_round : 0));
+    push->first_epoch = push->request.link->epoch;
+}
+
 static gf_code push_prepare(struct link *link, struct request *request, gf_error *error)
 {
     struct push_request *push = push_of(request);
     const uint64_t header_max = link->server.max_header_bytes;
     request->exclusive = false;
     request->n_out = 1;
+    push_set_earliest_round(push);
     if (server_reads_buffers(link, push)) {
         const gf_code code = push_pack(push, true, 0, error);
         if (code != GF_OK || header_max == 0 ||
@@ -158,6 +177,27 @@ static gf_code push_prepare(struct link *link, struct request *request, gf_error
     return code;
 }
 
+/* The server has forgotten some pushes of the worker since the push's earliest round. If it has
+ * answered every copy so far, none has counted, and the push begins anew. The connection is closed
+ * then, so that the requests behind the push are answered only after it. */
+static gf_code push_take_undecided(struct push_request *push, uint64_t open_round, gf_error *error)
+{
+    struct link *link = push->request.link;
+    gf_error reason;
+    if (push->first_epoch != link->epoch)
+        return report(error, GF_STALE_ROUND,
+                      "cannot repeat the push of worker %" PRIu32 ": it may have counted, in a "
+                      "round that the server has forgotten, so it is not added now. Continue with "
+                      "the next change. To add an equal one, give it a new sequence of your own",
+                      push->message.worker);
+    push->first_epoch = 0;
+    push->message.earliest_round = open_round;
+    report(&reason, GF_CLIENT_UNREACHABLE, "a push has to be sent again");
+    link_broke(link, &reason);
+    request_again(&push->request);
+    return GF_OK;
+}
+
 static gf_code push_accept(struct link *link, struct request *request,
                            const Gradfold__V1__Response *response, gf_error *error)
 {
@@ -165,6 +205,8 @@ static gf_code push_accept(struct link *link, struct request *request,
     const Gradfold__V1__PushResult *result = response->push;
     bool known = result->verdict == GRADFOLD__V1__VERDICT__VERDICT_ACCEPTED ||
                  result->verdict == GRADFOLD__V1__VERDICT__VERDICT_DUPLICATE;
+    if (result->undecided && push->message.any_round)
+        return push_take_undecided(push, result->round, error);
     if (result->has_received && request->skip > 0) {
         request->skip = result->received;
         if (request->state == REQUEST_SENDING) /* the rest of this body is not wanted */
@@ -220,6 +262,11 @@ gf_code push_check(const gf_push_args *args, size_t *n_dimensions, gf_error *err
         return report(error, GF_INVALID_ARGUMENT,
                       "cannot push to the open round: the push must be final. Send all tensors in "
                       "one push, or name the round");
+    if (args->sequence == GF_NEW_SEQUENCE && !args->final)
+        return report(error, GF_INVALID_ARGUMENT,
+                      "cannot draw a sequence for a push that is not final: a restarted worker "
+                      "would add the push twice. Number the worker's pushes of a round from 0, or "
+                      "send all tensors in one final push");
     if (args->n_tensors > INT32_MAX)
         return report(error, GF_TOO_LARGE, "push: there are %zu tensors", args->n_tensors);
     if (args->n_scalars > SCALARS_MAX)
@@ -402,9 +449,9 @@ static gf_code push_draw_sequence(struct push_request *push, gf_error *error)
     return GF_OK;
 }
 
-/* Of a retired round, the server remembers only the last final push of each worker. If a later one
- * had replaced it, the repeat of a push to the open round would count again. Two workers whose
- * hashes collide only wait for each other. */
+/* Of retired rounds, the server remembers only this client's last final push as each worker. If a
+ * later one had replaced it, the repeat of a push to the open round would be refused. Two workers
+ * whose hashes collide only wait for each other. */
 static void push_set_series(struct push_request *push)
 {
     const Gradfold__V1__Push *message = &push->message;
@@ -507,6 +554,38 @@ struct job_address push_address(const struct request *request)
 bool push_has_drawn_sequence(const struct request *request)
 {
     return ((const struct push_request *)request)->has_drawn_sequence;
+}
+
+struct push_identity push_identity(const struct request *request)
+{
+    const struct push_request *push = (const struct push_request *)request;
+    return (struct push_identity){push->message.sequence, push->message.earliest_round,
+                                  push->first_epoch != 0};
+}
+
+void push_repeat(struct request *request, struct push_identity identity)
+{
+    struct push_request *push = push_of(request);
+    push->message.sequence = identity.sequence;
+    if (!identity.was_sent)
+        return;
+    SET(&push->message, earliest_round, identity.earliest_round);
+    push->first_epoch = EARLIER_REQUEST;
+}
+
+uint64_t push_hash_content(const struct request *request)
+{
+    const struct push_request *push = (const struct push_request *)request;
+    const Gradfold__V1__TensorList *list = &push->tensors;
+    uint64_t hash = push_checksum(push) + MAX(push->message.weight, 1);
+    hash = xxh3(list->nodes, list->n_nodes * sizeof *list->nodes, hash);
+    hash = xxh3(list->dtypes, list->n_dtypes * sizeof *list->dtypes, hash);
+    return xxh3(list->dimensions, list->n_dimensions * sizeof *list->dimensions, hash) | 1;
+}
+
+uint64_t push_job_id(const struct request *request)
+{
+    return ((const struct push_request *)request)->job_id;
 }
 
 void push_set_after(struct request *request, uint64_t *sequences, size_t n)

@@ -40,6 +40,24 @@ struct job_address push_address(const struct request *request);
 /* The library has chosen the sequence, so the program does not know it. */
 bool push_has_drawn_sequence(const struct request *request);
 
+/* What a repetition must share with the first copy of a push. */
+struct push_identity {
+    uint64_t sequence;
+    uint64_t earliest_round; /* see the message Push */
+    bool was_sent;           /* false: the server has no copy, and `earliest_round` is not set */
+};
+
+struct push_identity push_identity(const struct request *request);
+
+/* Makes the request a repetition of that push. Call it before the submission. */
+void push_repeat(struct request *request, struct push_identity identity);
+
+/* A nonzero hash of the tensors and the weight. */
+uint64_t push_hash_content(const struct request *request);
+
+/* The id of the job that the push names. 0: none. */
+uint64_t push_job_id(const struct request *request);
+
 /* Names the earlier pushes that must have counted. Takes the array, which malloc() has made. Call it
  * before the submission. */
 void push_set_after(struct request *request, uint64_t *sequences, size_t n);

@@ -4,7 +4,7 @@
  *   1. spare_take() reserves a spare, and asks the server for a buffer if the spare has none that
  *      is large enough.
  *   2. The caller copies its tensors to the buffer, and pushes them from there.
- *   3. When the push has ended, spare_give_back() makes the spare available again.
+ *   3. When the operation has ended, spare_give_back() makes the spare available again.
  *
  * What can go wrong:
  *   1  all spares are in use, the server refuses, or an asynchronous call would have to wait for

@@ -1,6 +1,7 @@
 /* Push, pull, or both: the blocking and the asynchronous functions. */
 #include <string.h>
 
+#include "lib/lent_ranges.h"
 #include "lib/op.h"
 #include "lib/own_pushes.h"
 #include "lib/pull.h"
@@ -95,6 +96,19 @@ static gf_code transfer_add_pull(struct gf_op *op, gf_pull_args *args, struct tr
     return pull_request_new(op->client, args, options, &op->pull, error);
 }
 
+static gf_code transfer_add_requests(struct gf_op *op, gf_push_args *push, gf_pull_args *pull,
+                                     struct transfer_mode mode, gf_error *error)
+{
+    gf_code code = GF_OK;
+    op->watcher = mode.by_name ? NULL : &own_pushes_watcher;
+    mode.is_paired = push != NULL && pull != NULL && transfer_is_paired(op->client, push, pull);
+    if (push != NULL)
+        code = transfer_add_push(op, push, mode, error);
+    if (pull != NULL && code == GF_OK)
+        code = transfer_add_pull(op, pull, mode, error);
+    return code;
+}
+
 /* Sets *job to a reference, or to NULL if the handle knows no spread job of this name. */
 static gf_code transfer_find_spread(gf_client *client, const gf_push_args *push,
                                     const gf_pull_args *pull, struct spread_job **job,
@@ -141,15 +155,12 @@ static gf_code transfer_submit(gf_client *client, const gf_push_args *push,
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for an operation");
     }
     if (spread != NULL)
-        return op_submit_or_free(made, spread_op_init(made, spread, push, pull, error),
-                                 mode.background, op, error);
-    made->watcher = mode.by_name ? NULL : &own_pushes_watcher;
-    mode.is_paired =
-        push != NULL && pull != NULL && transfer_is_paired(client, &push_args, &pull_args);
-    if (push != NULL)
-        code = transfer_add_push(made, &push_args, mode, error);
-    if (pull != NULL && code == GF_OK)
-        code = transfer_add_pull(made, &pull_args, mode, error);
+        code = spread_op_init(made, spread, push, pull, error);
+    else
+        code = transfer_add_requests(made, push != NULL ? &push_args : NULL,
+                                     pull != NULL ? &pull_args : NULL, mode, error);
+    if (code == GF_OK && push != NULL && !mode.by_name)
+        code = lent_ranges_claim(client, push, mode.background && !push->copy, &made->lent, error);
     return op_submit_or_free(made, code, mode.background, op, error);
 }
 

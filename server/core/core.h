@@ -115,7 +115,8 @@ struct reply {
     const struct round *closed; /* CLOSE_ROUND: the round, which is closing or closed */
     enum verdict verdict;       /* PUSH; 0: the client must offer the push again */
     uint64_t received;          /* PUSH without a verdict: bytes of the body that the server has */
-    uint64_t round;             /* PUSH: the round to which the push was added */
+    bool is_undecided;          /* PUSH without a verdict: see push_is_undecidable() */
+    uint64_t round;             /* PUSH: the round of the push, or if undecided the open round */
     uint32_t ignored;           /* PUSH: contributions to frozen nodes */
     struct pull *pull;          /* PULL: read it through core/requests/pull.h */
     const char *prefix;         /* READ: the answer has the keys that begin with this text */
@@ -324,6 +325,12 @@ struct peer {
 static inline uint16_t peer_mark(const struct peer *peer)
 {
     return (uint16_t)(peer->client_id % UINT16_MAX + 1);
+}
+
+/* The name under which keys, seats and records remember the peer's client. 0: it has no id. */
+static inline uint32_t peer_client(const struct peer *peer)
+{
+    return peer->client_id == 0 ? 0 : (uint32_t)(peer->client_id % UINT32_MAX + 1);
 }
 
 void peer_init(struct peer *peer);

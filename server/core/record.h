@@ -13,8 +13,8 @@
  *
  * core_restore() replays the records in their order, with these changes:
  *   - records of deleted parts and of retired rounds are omitted. A round is retired when
- *     retain_rounds newer ones are closed. But the last final push of each worker is kept, in
- *     whichever round it was;
+ *     retain_rounds newer ones are closed. But the final pushes that core/rounds/last_pushes.h
+ *     describes are kept, in whichever round they were;
  *   - with weights, the sums are a snapshot. Rounds are retired only when one is stored, and only
  *     the pushes behind the newest one have bodies;
  *   - only the newest closed round of a part has its residuals;
@@ -155,12 +155,13 @@ struct record {
             enum tombstone_kind kind;
         } tombstone;
         struct {
-            struct idempotency_key key; /* worker, sequence, ignored and digest */
+            struct idempotency_key key; /* worker, sequence, client, ignored and digest */
             const struct term *terms;   /* core/rounds/slots.h: offset, node and dtype */
             uint32_t n_terms;           /* 0: no fold needs the body any more */
             unsigned char *body; /* the tensors, of key.digest.body_bytes; NULL: n_terms is 0 */
             const struct stored_body *stored; /* intake.stored; NULL: none */
             bool lacks_weight;                /* as in struct push_offer */
+            bool is_awaited;                  /* see seats_restore_push() */
         } push;
         struct {
             unsigned char *data;          /* the sum of each node, at its offset in the tape */

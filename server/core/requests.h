@@ -68,8 +68,9 @@ struct part_rules {
     enum non_finite non_finite;
     enum durability durability;
     uint32_t retain_rounds;
-    bool error_feedback; /* the quantization error of a sum is added to that of the next round */
-    bool holds_weights;  /* see core/rounds/weights.h */
+    bool error_feedback;  /* the quantization error of a sum is added to that of the next round */
+    bool holds_weights;   /* see core/rounds/weights.h */
+    bool sums_by_default; /* the part holds weights, and its creator has named no reduction */
 };
 
 /* What makes a part a share of a spread job. Clients cut the model, and join its sums. */
@@ -145,6 +146,8 @@ struct push_offer {
     bool has_round;
     uint64_t round;
     bool any_round; /* the push is added to the round that is open when its body is complete */
+    bool has_earliest_round;
+    uint64_t earliest_round; /* with any_round: no copy of the push is in an earlier round */
     uint32_t worker;
     uint64_t sequence;
     bool final;
@@ -153,6 +156,7 @@ struct push_offer {
     const uint64_t *after; /* sequences of the worker's earlier pushes, which must have counted */
     size_t n_after;
     bool promises_goodbye;  /* the client sends Goodbye unless it is killed or fails */
+    bool is_paired;         /* the client's pull of the round follows at once */
     bool is_initial;        /* the tensors are initial weights */
     uint64_t first_element; /* where the first of these begins in its node */
     bool has_hold;

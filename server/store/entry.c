@@ -31,7 +31,8 @@ struct entry_part {
 enum {
     PART_HAS_ELASTIC_SPEC = 8, /* struct entry_elastic_spec */
     PART_HOLDS_WEIGHTS = 16,   /* since format 11 */
-    PART_IS_SHARE = 32         /* struct entry_spread, before the uid; since format 11 */
+    PART_IS_SHARE = 32,        /* struct entry_spread, before the uid; since format 11 */
+    PART_SUMS_BY_DEFAULT = 64  /* needs no new format, because a server may ignore it */
 };
 
 struct entry_spread {
@@ -70,7 +71,9 @@ enum {
 
 enum {
     PUSH_FINAL = 1,
-    PUSH_LACKS_WEIGHT = 2 /* needs no new format, because a server may ignore it */
+    /* These flags need no new format, because a server may ignore them. */
+    PUSH_LACKS_WEIGHT = 2,
+    PUSH_IS_AWAITED = 4
 };
 
 struct entry_push { /* followed by the terms and a small body; also a blob */
@@ -83,7 +86,8 @@ struct entry_push { /* followed by the terms and a small body; also a blob */
     uint32_t ignored;
     uint32_t checksum_kind;
     uint32_t flags;
-    uint64_t weight;
+    uint32_t weight;
+    uint32_t client; /* 0: unknown. Older servers write 0, and ignore the field */
     uint64_t n_terms;
     uint64_t offset; /* offset of the body in the file `tensors`, or IN_ENTRY */
     uint64_t hash;   /* hash of the body, if it is in the file `tensors` */
@@ -192,6 +196,7 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
                               .internal = spec->internal,
                               .flags = (spec->has_elastic_spec ? PART_HAS_ELASTIC_SPEC : 0u) |
                                        (rules->holds_weights ? PART_HOLDS_WEIGHTS : 0u) |
+                                       (rules->sums_by_default ? PART_SUMS_BY_DEFAULT : 0u) |
                                        (spec->spread.servers > 0 ? PART_IS_SHARE : 0u),
                               .number = spec->number,
                               .n_nodes = spec->n_nodes};
@@ -269,7 +274,9 @@ static void put_push(struct entry_room *room, const struct record *record)
     push->checksum_kind = key->digest.has_checksum ? CHECKSUM_OF_CLIENT : CHECKSUM_BODY_HASH;
     push->flags = key->digest.final ? PUSH_FINAL : 0u;
     push->flags |= record->push.lacks_weight ? PUSH_LACKS_WEIGHT : 0u;
+    push->flags |= record->push.is_awaited ? PUSH_IS_AWAITED : 0u;
     push->weight = key->digest.weight;
+    push->client = key->client;
     push->n_terms = n_terms;
     push->offset = stored != NULL ? stored->offset : IN_ENTRY;
     push->hash = stored == NULL ? 0 : stored->hash;
@@ -467,6 +474,11 @@ uint32_t entry_final_worker(const struct entry *entry)
     return is_final ? push->worker : NOT_FINAL;
 }
 
+uint32_t entry_final_client(const struct entry *entry)
+{
+    return ((const struct entry_push *)(const void *)entry)->client;
+}
+
 bool entry_has_sums(const struct entry *entry)
 {
     const struct entry_sums *sums = (const void *)entry;
@@ -563,6 +575,7 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
                                          .durability = DURABILITY_SERVER,
                                          .error_feedback = part->error_feedback != 0,
                                          .holds_weights = (part->flags & PART_HOLDS_WEIGHTS) != 0}};
+    spec->rules.sums_by_default = (part->flags & PART_SUMS_BY_DEFAULT) != 0;
     record->spec = spec;
     if (part->flags & PART_IS_SHARE) {
         const struct entry_spread *spread = get_bytes(rest, sizeof *spread);
@@ -620,13 +633,15 @@ static const char *read_push(struct entry_rest *rest, struct arena *scratch, str
         .sequence = push->sequence,
         .worker = push->worker,
         .ignored = push->ignored,
+        .client = push->client,
         .digest = {.contributions = {push->contributions[0], push->contributions[1]},
                    .body_bytes = push->body_bytes,
                    .checksum = push->checksum,
                    .has_checksum = push->checksum_kind == CHECKSUM_OF_CLIENT,
                    .final = (push->flags & PUSH_FINAL) != 0,
-                   .weight = (uint32_t)push->weight}};
+                   .weight = push->weight}};
     record->push.lacks_weight = (push->flags & PUSH_LACKS_WEIGHT) != 0;
+    record->push.is_awaited = (push->flags & PUSH_IS_AWAITED) != 0;
     record->push.n_terms = (uint32_t)push->n_terms;
     if (push->n_terms == 0)
         return NULL;

@@ -53,6 +53,9 @@ void entry_part_sizes(const struct entry *entry, uint32_t *retain_rounds, uint32
 /* The worker of a final push. NOT_FINAL: the entry is something else. */
 uint32_t entry_final_worker(const struct entry *entry);
 
+/* The client of an entry that has such a worker. */
+uint32_t entry_final_client(const struct entry *entry);
+
 /* True if the entry closes a round, and has its sums. */
 bool entry_has_sums(const struct entry *entry);
 

@@ -32,6 +32,7 @@ struct log_run {
     uint32_t kind;
     uint32_t worker; /* the worker of a final push; NOT_FINAL: other entries */
     bool has_sums;   /* the entry has the sums of its round, which replace the pushes */
+    bool is_last;    /* the entry is a final push that outlives its round; set by each scan */
     bool is_lost;    /* the entry begins a part that has lost entries or tensors by damage */
 };
 

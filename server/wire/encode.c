@@ -285,6 +285,7 @@ static bool encode_pull(struct arena *arena, const struct pull *pull, const stru
     SET(to, round, pull->number);
     SET(to, job_id, pull->part->uid);
     SET(to, state, (Gradfold__V1__RoundState)pull->state);
+    to->has_is_version = to->is_version = pull->part->rules.holds_weights;
     if (!view) {
         /* The rest of a reply with weights could be of a later version. */
         if (*body_bytes >= DEFAULT_CONTINUE_BYTES_MIN && !pull->part->rules.holds_weights)
@@ -543,6 +544,11 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
         return true;
     case EVENT_PUSH:
         RESULT(to, push, PUSH, gradfold__v1__push_result__init);
+        if (reply->is_undecided) {
+            SET(&to->push, undecided, true);
+            SET(&to->push, round, reply->round);
+            return true;
+        }
         if (reply->verdict == 0) { /* the client must offer the push again */
             SET(&to->push, received, reply->received);
             return true;

@@ -88,7 +88,7 @@ static void forget_part(struct record_store *store, uint64_t part)
     }
 }
 
-/* Of a retired round, only the last final push of each worker stays, without its body. */
+/* Of a retired round, only the last final push of each worker and client stays, without its body. */
 static void retire(struct record_store *store, struct kept_record *k)
 {
     if (k->record.kind != RECORD_PUSH || !k->record.push.key.digest.final) {
@@ -99,7 +99,8 @@ static void retire(struct record_store *store, struct kept_record *k)
     for (struct list *link = k->link.prev; link != &store->kept; link = link->prev) {
         struct kept_record *older = list_entry(link, struct kept_record, link);
         if (older->record.kind == RECORD_PUSH && older->record.part == k->record.part &&
-            older->record.push.key.worker == k->record.push.key.worker) {
+            older->record.push.key.worker == k->record.push.key.worker &&
+            older->record.push.key.client == k->record.push.key.client) {
             forget(older);
             return;
         }

@@ -202,6 +202,13 @@ class Server:
             self.process.wait()
         self._keep_ports()
 
+    def restart(self):
+        """Kills the server, and starts it again on the same address."""
+        self.kill()
+        os.unlink(self.port_file)
+        self.command[self.command.index("--listen") + 1] = "%s:%d" % self.address
+        self.start()
+
     def _keep_ports(self):
         """The server may come back, and its clients may still try to connect."""
         for address in [*self.listeners, *filter(None, [self.admin])]:

@@ -103,6 +103,14 @@ static enum code check_complete_push(const struct core *core, const struct intak
     return record_check_room(core, push->part, error);
 }
 
+/* True if the client waits for the end of the push's round. With `expected`, its pull can end
+ * earlier. */
+static bool is_awaited(const struct push *push)
+{
+    return push->is_paired && push->final && push->promises_goodbye && !push->any_round &&
+           push->client != 0 && !push->part->expects_some;
+}
+
 /* Adds the push to its round. Its key is new, and the caller has reserved room for it. The caller
  * has also called reply_to_push(). */
 static void add_grad_all(struct core *core, struct update *update, struct peer *peer,
@@ -125,7 +133,8 @@ static void add_grad_all(struct core *core, struct update *update, struct peer *
                                             .n_terms = staged ? push->n_terms : 0,
                                             .body = staged ? push->body : NULL,
                                             .stored = peer->intake.stored,
-                                            .lacks_weight = push->lacks_weight}});
+                                            .lacks_weight = push->lacks_weight,
+                                            .is_awaited = is_awaited(push)}});
     core->stats.pushes_accepted++;
     core->stats.accepted_bytes += push->body_bytes;
     core->stats.contributions_accepted += push->n_terms;
@@ -150,6 +159,12 @@ static void commit_push(struct core *core, const struct event *event, struct upd
     push->is_hashed = true;
     push_choose_round(push);
     struct reply *reply = reply_to_push(event->peer, push);
+    if (push_is_undecidable(push)) {
+        intake_take(core, event->peer);
+        reply_undecided(core, update, reply);
+        push_end(core, push);
+        return;
+    }
     struct round *round = NULL;
     const struct idempotency_key *repeated = NULL;
     enum code code = check_complete_push(core, intake, &round, &repeated, &reply->error);

@@ -233,21 +233,6 @@ static void make_way(struct core *core, const struct event *event, struct update
     event->peer->worker.presence.placement = draft->placement.id;
 }
 
-/* A new training must not take an old model for its own. part may be NULL. */
-static enum code check_weights_are_in_use(const struct core *core, const struct part *part,
-                                          struct error *error)
-{
-    if (part == NULL || part->weights == NULL || part->job->ended_ms == 0 ||
-        !job_is_gone(core, part->job))
-        return CODE_OK;
-    return error_set(
-        error, CODE_ALREADY_EXISTS,
-        "cannot create job '%.60s': it has ended, and holds version %" PRIu64
-        " of its weights, which can be pulled and exported. For a new training, choose "
-        "a different name, or delete the job with `gradfoldctl delete %.60s`",
-        part->job->name, weights_version(part), part->job->name);
-}
-
 void jobs_create(struct core *core, const struct event *event, struct update *update,
                  struct reply *reply)
 {
@@ -261,11 +246,13 @@ void jobs_create(struct core *core, const struct event *event, struct update *up
     }
     make_way(core, event, update);
     initial_expire(core, update, parts_find(core, spec->job, spec->name));
-    if (check_weights_are_in_use(core, parts_find(core, spec->job, spec->name), &reply->error) !=
-        CODE_OK)
-        return;
     struct job *job = core_find_job(core, spec->job);
     struct part *known = job == NULL ? NULL : job_find_part(job, spec->name);
+    if (known != NULL && weights_are_final(core, known)) {
+        weights_refuse_as_final(known, CODE_ALREADY_EXISTS, &reply->error);
+        error_prefix(&reply->error, "cannot create job '%.60s': ", spec->job);
+        return;
+    }
     if (job == NULL)
         leave_ended_jobs(core, event->peer);
     else if (known == NULL || !known->rules.holds_weights) /* a refused creator is no worker */

@@ -135,6 +135,9 @@ void interrupted_continue(struct core *core, struct update *update, const struct
     list_remove(&found->link);
     free(found);
     intake->push->request_id = event->request_id;
+    intake->push->client = probe->client;
+    intake->push->earliest_round = probe->earliest_round;
+    intake->push->is_paired = probe->is_paired;
     intake->push->hold_until_ms = probe->hold_until_ms;
     list_append(&intake->push->part->intakes, &intake->link);
     intake_grant(core, update, event->peer);

@@ -372,6 +372,16 @@ static void explain_timeout(const struct round *round, struct error *error)
                   round->number);
         return;
     }
+    if (round->state == ROUND_OPEN && part_has_quorum(round->part)) {
+        const struct part_rules *rules = &round->part->rules;
+        error_set(error, CODE_DEADLINE_EXCEEDED,
+                  "cannot pull round %" PRIu64 ": it has not closed in time; %" PRIu32
+                  " of %" PRIu32 " workers are final, and the quorum is %" PRIu32 "%s",
+                  round->number, round->n_final, world_size, rules->quorum,
+                  round->n_final >= rules->quorum ? ". The others have until the grace is over"
+                                                  : "");
+        return;
+    }
     for (uint32_t w = 0; w < world_size && w < TRACED_WORKERS && missing[0] == '\0'; w++)
         if (round->state == ROUND_OPEN && round_worker_missing(round, w))
             snprintf(missing, sizeof missing, ", the final push of worker %" PRIu32 " is missing",
@@ -404,7 +414,7 @@ static bool explain_reuse(struct pull *pull, const struct round *round)
     }
     error_set(&pull->reply.error, CODE_DEADLINE_EXCEEDED,
               "cannot pull round %" PRIu64 ": " NAME_IN_USE, round->number, part->job->name,
-              why.message, part->job->name);
+              why.message, job_advise_new_run(part->job).text);
     return true;
 }
 
@@ -430,7 +440,7 @@ static bool wants_own_round(const struct part *part, const struct event *event,
     if (!own->exists || part->kind != PART_PLAIN || part_has_quorum(part))
         return false;
     const struct seat *seat = seat_of(part, own->worker);
-    const bool is_worker = seat != NULL && seat->client_id == event->peer->client_id;
+    const bool is_worker = seat != NULL && seat->client == peer_client(event->peer);
     return is_worker || newest_closed == NULL || own->round >= newest_closed->number;
 }
 
@@ -555,10 +565,10 @@ static enum code check_wait(const struct event *event, struct pull *pull, const 
                             struct error *error)
 {
     const struct seat *repeating = repeating_seat(pull, round);
-    const char *name = pull->part->job->name;
+    const struct job *job = pull->part->job;
     if (repeating != NULL && repeating->differs)
-        return error_set(error, CODE_ALREADY_EXISTS, "cannot pull round 0: " NAME_IN_USE, name,
-                         RUN_HAS_OTHER_PUSHES, name);
+        return error_set(error, CODE_ALREADY_EXISTS, "cannot pull round 0: " NAME_IN_USE, job->name,
+                         RUN_HAS_OTHER_PUSHES, job_advise_new_run(job).text);
     if (event->ask->wait_ms == 0 && explain_reuse(pull, round))
         return error->code;
     if (wait_ms_for(event->ask, round) == 0)
@@ -679,9 +689,7 @@ void pull_forget_peer(struct core *core, struct peer *peer)
     list_each (link, &peer->pulls) {
         struct pull *pull = list_entry(link, struct pull, peer_link);
         const struct round *round = pull->round;
-        /* Each run continues held weights, and a restarted worker has no push to repeat. */
-        const bool awaits_absent = !part_has_quorum(pull->part) && !pull->part->rules.holds_weights;
-        if (round != NULL && round->state == ROUND_OPEN && awaits_absent)
+        if (round != NULL && round->state == ROUND_OPEN && seats_await_absent(pull->part))
             seats_note_absence(pull->part, peer, round->number);
         pull_end(core, pull, false);
     }

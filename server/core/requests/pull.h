@@ -57,10 +57,8 @@ uint64_t pull_origin(const struct pull *pull);
 
 /* -- For the core's own files -- */
 
-/* The arguments are the job's name, the reason, and the name again. */
-#define NAME_IN_USE                                                                              \
-    "the job name '%.60s' is in use: %.200s. For a new run, choose a different name, or delete " \
-    "the job with `gradfoldctl delete %.60s`"
+/* The arguments are the job's name, the reason, and the text of job_advise_new_run(). */
+#define NAME_IN_USE          "the job name '%.60s' is in use: %.200s. %s"
 #define RUN_HAS_OTHER_PUSHES "a finished run has made different pushes in round 0"
 
 void pull_ask(struct core *core, const struct event *event, struct update *update);

@@ -118,7 +118,8 @@ static enum code make_probe(struct core *core, const struct event *event, struct
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the push has %zu tensors; the limit is %d", offer->n_contributions,
                          LIMIT_NODES);
-    job_use(core, event->peer, part->job);
+    if (!weights_are_final(core, part)) /* a late push makes no worker */
+        job_use(core, event->peer, part->job);
     if (!offer->is_initial)
         traces_heard(part, event->peer, offer->worker, event->now_ms);
     if (offer->loss_terms != 0)
@@ -126,19 +127,22 @@ static enum code make_probe(struct core *core, const struct event *event, struct
     event->peer->owes_goodbye |= offer->promises_goodbye;
     if (offer->has_round)
         round_make_way_for(core, part, offer->round);
-    *probe =
-        (struct push){.part = part,
-                      .round_number = offer->has_round ? offer->round : round_open(part)->number,
-                      .any_round = offer->any_round,
-                      .worker = offer->worker,
-                      .sequence = offer->sequence,
-                      .final = offer->final,
-                      .is_initial = offer->is_initial,
-                      .lacks_weight = offer->lacks_weight,
-                      .promises_goodbye = offer->promises_goodbye,
-                      .hold_until_ms = offer->hold_ms > 0 ? event->now_ms + offer->hold_ms : 0,
-                      .digest = make_digest(offer),
-                      .partial = offer->partial};
+    *probe = (struct push){
+        .part = part,
+        .round_number = offer->has_round ? offer->round : round_open(part)->number,
+        .any_round = offer->any_round,
+        .earliest_round = offer->has_earliest_round ? offer->earliest_round : UINT64_MAX,
+        .client = peer_client(event->peer),
+        .worker = offer->worker,
+        .sequence = offer->sequence,
+        .final = offer->final,
+        .is_initial = offer->is_initial,
+        .lacks_weight = offer->lacks_weight,
+        .promises_goodbye = offer->promises_goodbye,
+        .is_paired = offer->is_paired,
+        .hold_until_ms = offer->hold_ms > 0 ? event->now_ms + offer->hold_ms : 0,
+        .digest = make_digest(offer),
+        .partial = offer->partial};
     probe->is_hashed = offer->has_checksum || probe->digest.body_bytes == 0;
     push_choose_round(probe);
     return CODE_OK;
@@ -152,6 +156,13 @@ static enum code check_weight(const struct part *part, uint32_t weight, struct e
     if (weight > 1 && part->rules.accumulation != ACCUMULATION_EXACT)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "weight %" PRIu32 "; weights need accumulation EXACT", weight);
+    if (weight > 1 && part->rules.sums_by_default)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "weight %" PRIu32 " would add the change %" PRIu32 " times, because the "
+                         "job was created without a reduction. Create a job with "
+                         "reduction=\"mean\" for a weighted average, or with reduction=\"sum\" "
+                         "if the change should count so often",
+                         weight, weight);
     return CODE_OK;
 }
 
@@ -393,9 +404,15 @@ static enum code take_offer(struct core *core, struct offer_check *check)
         return offer_blob(core, check);
     if (offer->is_initial)
         return offer_initial(core, check);
+    if (push_is_undecidable(probe)) {
+        reply_undecided(core, check->update, check->reply);
+        return CODE_OK;
+    }
 
     const struct idempotency_key *used = NULL;
     const enum code code = push_check_round(probe->part, probe, &check->round, &used, error);
+    if (used == NULL && weights_are_final(core, probe->part))
+        return weights_refuse_as_final(probe->part, CODE_INVALID_ARGUMENT, error);
     if (code == CODE_STALE_ROUND && is_needless_final(check))
         return answer_needless_final(core, check);
     if (code != CODE_OK)

@@ -7,6 +7,9 @@
 /* Gives an any_round push the round in which its key was used before, or else the open round. */
 void push_choose_round(struct push *push);
 
+/* True if the push names no round, and may have counted in one whose pushes are forgotten. */
+bool push_is_undecidable(const struct push *push);
+
 /* Returns CODE_CONFLICT: the key was used for a different push. */
 enum code push_refuse_key(const struct push *push, struct error *error);
 

@@ -114,6 +114,13 @@ void reply_name_push(struct reply *reply, uint32_t worker)
         error_prefix(&reply->error, "cannot accept push of worker %" PRIu32 ": ", worker);
 }
 
+void reply_undecided(struct core *core, struct update *update, struct reply *reply)
+{
+    reply->is_undecided = true;
+    reply->round = round_open(reply->part)->number;
+    reply_send(core, update, &update->action, reply);
+}
+
 void reply_not_counted(struct core *core, struct update *update, struct reply *reply,
                        uint32_t worker, uint64_t round, const struct idempotency_key *repeated)
 {

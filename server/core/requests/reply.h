@@ -17,6 +17,10 @@ void reply_send(struct core *core, struct update *update, struct action *action,
 /* Begins reply->error with the push that is refused. */
 void reply_name_push(struct reply *reply, uint32_t worker);
 
+/* Answers a push that is not added because of push_is_undecidable(). Only its client knows whether
+ * it has sent the push before. */
+void reply_undecided(struct core *core, struct update *update, struct reply *reply);
+
 /* Answers a push that is not added. repeated: the key of the same push, sent earlier. NULL: the
  * push is refused with reply->error. */
 void reply_not_counted(struct core *core, struct update *update, struct reply *reply,

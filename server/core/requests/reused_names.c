@@ -41,7 +41,8 @@ static bool repeats_run(const struct push *push)
 
 static void refuse_as_in_use(struct error *error, const struct part *part, const char *why)
 {
-    error_set(error, CODE_ALREADY_EXISTS, NAME_IN_USE, part->job->name, why, part->job->name);
+    error_set(error, CODE_ALREADY_EXISTS, NAME_IN_USE, part->job->name, why,
+              job_advise_new_run(part->job).text);
 }
 
 /* -- Accepted and repeated pushes -- */
@@ -109,7 +110,7 @@ static void note_conflict(struct core *core, struct update *update, struct part 
 /* The connection of another client that has last acted as the worker. NULL: there is none. */
 static struct peer *other_holder(const struct seat *seat, const struct peer *peer)
 {
-    if (seat == NULL || seat->client_id == 0 || seat->client_id == peer->client_id)
+    if (seat == NULL || seat->client == 0 || seat->client == peer_client(peer))
         return NULL;
     return seat->peer;
 }
@@ -139,9 +140,13 @@ static bool has_answered(const struct peer *holder, uint64_t since_ms)
 
 static void refuse_for_holder(struct reply *reply)
 {
-    refuse_as_in_use(&reply->error, reply->part,
-                     "another client that is still connected has made a different push with this "
-                     "round, worker and sequence");
+    const char *why = "another client that is still connected has made a different push with this "
+                      "round, worker and sequence";
+    if (reply->part->rules.holds_weights)
+        error_set(&reply->error, CODE_ALREADY_EXISTS,
+                  "%s, and that one counts. Give each process a worker number of its own", why);
+    else
+        refuse_as_in_use(&reply->error, reply->part, why);
 }
 
 /* Returns false if the refusal has to wait. */

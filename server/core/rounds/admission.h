@@ -58,6 +58,11 @@ MUST_USE enum code admission_continue(struct core *core, struct part *part, stru
  * job is gone after core_config.job_timeout_ms without a request. */
 bool job_is_gone(const struct core *core, const struct job *job);
 
+/* True if the part holds weights, its job has ended, and the workers have left. Neither a late push
+ * nor a new training may change such a model. */
+bool weights_are_final(const struct core *core, const struct part *part);
+enum code weights_refuse_as_final(const struct part *part, enum code code, struct error *error);
+
 /* May the server delete the part for its memory? Its job must be gone, and either the job has ended
  * or the part is only in memory. A job is expendable if all of its parts are. */
 bool part_is_expendable(const struct core *core, const struct part *part);

@@ -25,6 +25,7 @@ struct idempotency_key {
     uint64_t sequence;
     uint32_t worker;
     uint32_t ignored; /* contributions to frozen nodes, for the reply to a retry */
+    uint32_t client;  /* peer_client() of the push's sender */
     struct request_digest digest;
     int32_t older; /* 1 + the index of the next older key in the same bucket, or 0 */
     uint16_t

@@ -1,6 +1,7 @@
 #include "core/rounds/part.h"
 
 #include <inttypes.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -143,18 +144,20 @@ enum code part_create(const struct part_spec *spec, struct part **part, struct e
     list_init(&p->spare);
     list_init(&p->values);
     p->name = strdup(spec->name);
-    p->retired_pushes = calloc(p->rules.world_size, sizeof *p->retired_pushes);
+    const bool is_asynchronous = part_has_quorum(p) || p->rules.holds_weights;
+    const uint64_t last_pushes_bytes = last_pushes_init(
+        &p->last_pushes, p->rules.world_size, is_asynchronous ? LIMIT_DISPLACED_PUSHES : 0);
     p->pushers = calloc(part_traced_workers(p), sizeof *p->pushers);
     const size_t n_seats = p->kind == PART_PLAIN && !p->internal ? p->rules.world_size : 0;
     p->seats = n_seats > 0 ? calloc(n_seats, sizeof *p->seats) : NULL;
     const bool lacks_seats = n_seats > 0 && p->seats == NULL;
-    if (p->name == NULL || p->retired_pushes == NULL || p->pushers == NULL || lacks_seats ||
+    if (p->name == NULL || last_pushes_bytes == 0 || p->pushers == NULL || lacks_seats ||
         !build_tape(p, spec) || !build_chunks(p, spec)) {
         part_unref(p);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
-    p->list_bytes += p->rules.world_size * sizeof *p->retired_pushes +
-                     part_traced_workers(p) * sizeof *p->pushers + n_seats * sizeof *p->seats;
+    p->list_bytes += last_pushes_bytes + part_traced_workers(p) * sizeof *p->pushers +
+                     n_seats * sizeof *p->seats;
     p->expects_all = expects_all(p);
     for (size_t i = 0; i < p->tape.size; i++)
         p->expects_some |= p->tape.nodes[i].expected > 0;
@@ -293,6 +296,16 @@ void job_unref(struct job *job)
         free(job);
 }
 
+struct new_run_advice job_advise_new_run(const struct job *job)
+{
+    struct new_run_advice advice = {"For a new run, choose a different name"};
+    const size_t used = strlen(advice.text);
+    if (!job->holds_weights)
+        snprintf(advice.text + used, sizeof advice.text - used,
+                 ", or delete the job with `gradfoldctl delete %.60s`", job->name);
+    return advice;
+}
+
 void part_unref(struct part *part)
 {
     if (--part->refs > 0)
@@ -300,7 +313,7 @@ void part_unref(struct part *part)
     must(list_empty(&part->rounds) && part->sums_bytes == 0 && part->staged_bytes == 0);
     list_remove(&part->queued);
     free((void *)(uintptr_t)part->tape.nodes);
-    free(part->retired_pushes);
+    free(part->last_pushes.of_workers);
     free(part->seats);
     list_each (link, &part->values)
         free(list_entry(link, struct key_value, link));

@@ -20,6 +20,8 @@ struct push {
     /* The push's round: fixed at the offer, or with any_round when it is added. */
     uint64_t round_number;
     bool any_round;
+    uint64_t earliest_round; /* as in struct push_offer; UINT64_MAX: the offer has none */
+    uint32_t client;         /* peer_client() of the sender */
     uint64_t request_id;
     uint64_t sequence;
     uint32_t worker;
@@ -27,6 +29,7 @@ struct push {
     bool final;
     bool lacks_weight;     /* as in struct push_offer */
     bool promises_goodbye; /* as in struct push_offer */
+    bool is_paired;        /* as in struct push_offer */
     /* The idempotency key was used before: tensors are only compared with `digest`. */
     bool repeats;
     bool is_initial;        /* as in struct push_offer */

@@ -48,7 +48,7 @@ static void seat_end_absence(struct seat *seat)
 
 static bool is_of_client(const struct seat *seat, const struct peer *peer)
 {
-    return seat->peer == peer || (seat->client_id == peer->client_id && peer->client_id != 0);
+    return seat->peer == peer || (seat->client == peer_client(peer) && seat->client != 0);
 }
 
 static void seat_take(struct part *part, struct seat *seat, struct seat_push push)
@@ -56,7 +56,7 @@ static void seat_take(struct part *part, struct seat *seat, struct seat_push pus
     seat->part = part;
     if (!is_of_client(seat, push.peer))
         seat_forget_repeats(seat);
-    seat->client_id = push.peer->client_id;
+    seat->client = peer_client(push.peer);
     seat->claimant = 0;
     seat->round = push.round;
     seat->may_be_awaited = push.may_be_awaited;
@@ -65,6 +65,25 @@ static void seat_take(struct part *part, struct seat *seat, struct seat_push pus
 }
 
 /* -- Pushes -- */
+
+void seats_restore_push(struct part *part, uint64_t round, const struct idempotency_key *key,
+                        bool is_awaited)
+{
+    if (!seats_await_absent(part))
+        return;
+    struct seat *seat = seat_of(part, key->worker);
+    if (seat->is_absent)
+        seat_end_absence(seat);
+    *seat = (struct seat){.part = NULL};
+    if (!is_awaited)
+        return;
+    *seat = (struct seat){.part = part,
+                          .client = key->client,
+                          .round = round,
+                          .may_be_awaited = true,
+                          .is_absent = true};
+    part->n_absent++;
+}
 
 void seats_note_push(struct part *part, struct seat_push push)
 {
@@ -120,7 +139,7 @@ void seats_note_conflict(struct part *part, struct seat_push push)
     struct seat *seat = seat_of(part, push.worker);
     if (seat == NULL)
         return;
-    seat->claimant = push.peer->client_id;
+    seat->claimant = peer_client(push.peer);
     /* The pulls of such a client do not say whether its program has seen the error. */
     if (!push.may_be_awaited && seat->is_absent && push.round == seat->round)
         seat_take(part, seat, push);
@@ -130,7 +149,7 @@ void seats_note_conflict(struct part *part, struct seat_push push)
 
 static bool is_claimed(const struct seat *seat, const struct peer *peer, const struct own_push *own)
 {
-    return own->has_conflict && seat->claimant == peer->client_id && seat->peer == NULL;
+    return own->has_conflict && seat->claimant == peer_client(peer) && seat->peer == NULL;
 }
 
 void seats_note_pull(struct part *part, struct peer *peer, const struct own_push *own)

@@ -9,8 +9,8 @@
  *   3. All workers have pulled and said goodbye, so the run is *over*. Whoever repeats a push of
  *      round 0 then gets the sum only if all pushes of that round are repeated.
  *
- * Seats are not recorded. A restarted server has lost all connections, and so cannot tell which
- * clients have vanished. */
+ * Seats are not recorded. A restarted server knows only which pushes had a pull behind them, and
+ * takes their workers for absent until they return. */
 #pragma once
 
 #include "core/core.h"
@@ -20,10 +20,10 @@
 struct seat {
     struct list link; /* entry in peer.seats, where those that have pulled come last */
     struct part *part;
-    struct peer *peer;   /* NULL: the client has no connection that the seat knows */
-    uint64_t client_id;  /* of the client that has last acted as the worker; 0: none */
-    uint64_t claimant;   /* id of a client that has got CONFLICT as the worker; 0: none */
-    uint64_t round;      /* of the client's last push */
+    struct peer *peer; /* NULL: the client has no connection that the seat knows */
+    uint32_t client;   /* peer_client() of the client that has last acted as the worker; 0: none */
+    uint32_t claimant; /* peer_client() of a client that has got CONFLICT as the worker; 0: none */
+    uint64_t round;    /* of the client's last push */
     uint32_t n_repeated; /* pushes of round 0 that the client has repeated after the run */
     uint16_t attempt;    /* marks the keys of those pushes */
     bool may_be_awaited; /* the client has promised a goodbye, and could repeat its pushes */
@@ -53,6 +53,17 @@ static inline bool seats_run_is_over(const struct part *part)
 {
     return part->n_done == part->rules.world_size;
 }
+
+/* Each run continues held weights, and a restarted worker has no push to repeat. */
+static inline bool seats_await_absent(const struct part *part)
+{
+    return part->seats != NULL && !part_has_quorum(part) && !part->rules.holds_weights;
+}
+
+/* A restart has found the push in the open round. is_awaited: its client was waiting for the end of
+ * the round, so a client that still runs will pull again. */
+void seats_restore_push(struct part *part, uint64_t round, const struct idempotency_key *key,
+                        bool is_awaited);
 
 /* The push was added to its round. */
 void seats_note_push(struct part *part, struct seat_push push);

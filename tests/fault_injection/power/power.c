@@ -586,7 +586,11 @@ static bool start_server(void)
 {
     const uint64_t time_ms = p.rig.now_ms;
     p.has_plenty = p.calm || below(3) == 0;
-    struct core_config config = rig_config_of(p.has_plenty ? PLENTY_BYTES : 20000 + below(150000));
+    uint64_t memory_bytes = p.has_plenty ? PLENTY_BYTES : 20000 + below(150000);
+    for (unsigned i = 0; i < JOBS; i++)
+        if (p.jobs[i].holds_weights)
+            memory_bytes += LIMIT_DISPLACED_PUSHES * sizeof(struct last_push);
+    struct core_config config = rig_config_of(memory_bytes);
     config.backlog_bytes_min = 1;
     config.share_bytes_min = 1;
     config.logged_bytes_min = 1 + below(2 << 20);

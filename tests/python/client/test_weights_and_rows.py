@@ -339,10 +339,10 @@ def test_a_timeout_names_the_drawn_sequence_for_a_repeat(far, name):
         same(client.pull(job)["x"], [2])
 
 
-def test_new_sequences_tell_equal_pushes_of_a_numbered_round_apart(client, name):
+def test_a_new_sequence_tells_a_final_push_from_equal_earlier_ones(client, name):
     job = client.create_job(name, {"bias": BIAS}, 1)
-    client.push_async(job, 0, 0, None, {"bias": BIAS})
-    client.push(job, 0, 0, None, {"bias": BIAS})
+    client.push_async(job, 0, 0, 0, {"bias": BIAS})
+    client.push(job, 0, 0, 1, {"bias": BIAS})
     same(client.push_pull(job, 0, 0, None, {"bias": BIAS})[1]["bias"], 3 * BIAS)
     with pytest.raises(gradfold.InvalidArgument, match=r"pull\(job, pushed.round\)"):
         client.push_pull(job, None, 0, None, {"bias": BIAS})

@@ -136,10 +136,11 @@ static void a_refused_buffer_is_no_refused_push(void **state)
     struct fake_faults faults = fake_no_faults();
     faults.refuse_add = 1;
     fake_set(f->server, &faults);
-    gf_buffer *buffer = buffer_with_data(f, N, 0);
+    const uint64_t bytes = N * sizeof(float);
+    gf_buffer *buffer = buffer_with_data(f, N, 4 * bytes);
     gf_op *ops[5];
     for (uint64_t i = 0; i < 5; i++) {
-        gf_push_args push = push_from(f, buffer, N, 0, i);
+        gf_push_args push = push_from(f, buffer, N, i * bytes, i);
         push.final = i == 4;
         assert_ok(f, gf_push_submit(f->client, &push, &ops[i], &f->error));
     }

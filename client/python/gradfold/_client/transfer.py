@@ -81,17 +81,22 @@ class PullResult:
     arrays: Tree
     # Few programs read the counts, so their trees are made only on demand.
     _structure: Structure = field(repr=False)
-    _counts: bytes = field(repr=False)  # the contributions of all nodes, and then their weights
+    # The contributions of all nodes, and then their weights. None for held weights.
+    _counts: bytes | None = field(repr=False)
 
     @functools.cached_property
     def contributions(self) -> Tree:
-        """The number of arrays in each sum, in the structure of `arrays`."""
+        """The number of arrays in each sum, structured as `arrays`. None for held weights."""
+        if self._counts is None:
+            return None
         counts = memoryview(self._counts).cast("I")
         return trees.unflatten(self._structure, counts[: len(counts) // 2].tolist())
 
     @functools.cached_property
     def weights(self) -> Tree:
-        """The sum of the weights of the arrays in each sum, in the structure of `arrays`."""
+        """The total `weight` of each sum, structured as `arrays`. None for held weights."""
+        if self._counts is None:
+            return None
         counts = memoryview(self._counts).cast("I")
         return trees.unflatten(self._structure, counts[len(counts) // 2 :].tolist())
 
@@ -701,12 +706,13 @@ class Pull:
         if self._libraries:
             sums = self._layout.convert(sums, self._libraries)
         counts = memoryview(ffi.buffer(entries)).cast("I")
+        all_counts = counts[_CONTRIBUTIONS].tobytes() + counts[_WEIGHTS].tobytes()
         return PullResult(
             result.round,
             ROUND_STATES[result.state],
             self._layout.unflatten(sums),
             self._layout.structure,
-            counts[_CONTRIBUTIONS].tobytes() + counts[_WEIGHTS].tobytes(),
+            None if result.is_version else all_counts,
         )
 
     def result_of(self, handle: CData, guard: Guard) -> PullResult:

@@ -1,0 +1,20 @@
+/* A call can fail although its push has counted, and programs then simply call again. So the handle
+ * remembers each final push whose call has failed. The next push of that job and worker takes over
+ * its identity if the library draws the sequence and the two are equal, or if both have the same
+ * sequence. The server then sees a repetition.
+ *
+ * Several asynchronous pushes can fail together, and their retries can come in any order. A push
+ * that repeats none of them shows that the program has moved on. From then on, only the sequence of
+ * a failed push names it. Hold the lock for all functions. */
+#pragma once
+
+#include "lib/client.h"
+
+/* Call it before the submission of a push of the program. */
+void failed_pushes_match(gf_client *client, struct request *push);
+
+/* The operation of the push has failed. Its tensors must still be valid. Returns false without
+ * memory. */
+bool failed_pushes_add(gf_client *client, const struct request *push);
+
+void failed_pushes_free(gf_client *client);
