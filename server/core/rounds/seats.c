@@ -152,8 +152,22 @@ static bool is_claimed(const struct seat *seat, const struct peer *peer, const s
     return own->has_conflict && seat->claimant == peer_client(peer) && seat->peer == NULL;
 }
 
+/* One client can act as several workers. */
+static void seats_note_return(struct part *part, struct peer *peer)
+{
+    seat_each(seat, part)
+    {
+        if (seat->is_absent && is_of_client(seat, peer)) {
+            seat_attach(seat, peer);
+            seat_end_absence(seat);
+        }
+    }
+}
+
 void seats_note_pull(struct part *part, struct peer *peer, const struct own_push *own)
 {
+    if (part->n_absent > 0)
+        seats_note_return(part, peer);
     struct seat *named = own->exists && peer->client_id != 0 ? seat_of(part, own->worker) : NULL;
     if (named == NULL || named->peer == peer)
         return;

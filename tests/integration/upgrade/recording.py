@@ -226,6 +226,8 @@ class Recording:
         if not isinstance(value, Message):
             return value
         kind = value._kind
+        if kind == "JobSpec" and not value.has("reduction"):  # all releases read that as SUM
+            value = value.copy(reduction=1)
         return {
             name: self.meaning(getattr(value, name))
             for name, field in FIELDS[kind].items()

@@ -115,7 +115,7 @@ def test_a_push_counts_although_its_call_times_out(rig, is_shared):
 
 
 @TRANSPORTS
-def test_the_push_of_a_killed_worker_counts(rig, is_shared):
+def test_the_push_of_a_killed_worker_is_stored(rig, is_shared):
     client = rig.connect()
     client.create_job("j", gradient(0), 2)
     code = f"""import gradfold, numpy
@@ -126,7 +126,9 @@ client.push_pull("j", 0, 0, 0, {{"w": numpy.ones({ELEMENTS}, "f4")}})"""
         worker.send_signal(signal.SIGKILL)
     wait_until(lambda: rig.metric("pushes_accepted_total") == 1, "the push to count")
     restart(rig.server)
-    assert np.array_equal(begin(client, 1).wait()[1].arrays["w"], gradient(1)["w"] + 1)
+    client.push("j", 0, 1, 0, gradient(1), final=True)
+    client.close_round("j", 0)  # the round waits for the vanished worker
+    assert np.array_equal(client.pull("j", 0)["w"], gradient(1)["w"] + 1)
 
 
 @TRANSPORTS
