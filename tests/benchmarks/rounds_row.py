@@ -59,7 +59,8 @@ class Row:
     client: str = _choice("numpy", "torch", "c", "buffer")
     path: str = _choice("local", "tcp", "tls")
     durability: str = _choice("server", "memory")
-    calls: str = _choice("paired", "into", "separate", "async")
+    calls: str = _choice("paired", "into", "separate", "async", "each")
+    tree: str = _choice("flat", "nested")
     dtype: str = _choice("float32", "float16", "float64", "int32", "int64")
     reduction: str = _choice("sum", "mean")
 
@@ -87,7 +88,10 @@ class Row:
             settings[name] = value if choices else int(value)
         row = cls(model, **settings)
         shapes = row.shapes()
-        is_plain = (row.calls, row.dtype, row.reduction) == ("paired", "float32", "sum")
+        settings_of_sums = row.calls, row.tree, row.dtype, row.reduction
+        is_plain = settings_of_sums == ("paired", "flat", "float32", "sum")
+        if row.calls == "each" and row.tree == "nested":
+            raise ValueError("calls=each needs a flat tree")
         if row.is_in_c and not (is_plain and len(set(shapes)) == 1):
             raise ValueError("workers in C make only paired sums of equal float32 tensors")
         if row.holds_weights and not (is_plain and (row.client, row.pushes) == ("numpy", 1)):

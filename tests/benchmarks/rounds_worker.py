@@ -15,6 +15,7 @@ import contextlib
 import ctypes
 import gc
 import importlib
+import itertools
 import json
 import logging
 import math
@@ -70,11 +71,17 @@ def gradients_of(row: Row, seed: int) -> Tree:
     copy: Any = np.copy
     if row.client == "torch":
         copy = importlib.import_module("torch").tensor
-    return {name: copy(view) for name, view in views_of(row, values_of(row, seed)).items()}
+    arrays = {name: copy(view) for name, view in views_of(row, values_of(row, seed)).items()}
+    if row.tree == "flat":
+        return arrays
+    layers = itertools.batched(arrays.items(), 2, strict=False)
+    return {f"layer{number}": dict(layer) for number, layer in enumerate(layers)}
 
 
 def check_sums(row: Row, sums: Tree, seeds: range) -> None:
     """Allows the rounding error of a system that adds in the dtype."""
+    if row.tree == "nested":
+        sums = {name: array for layer in sums.values() for name, array in layer.items()}
     factor = 1 / row.workers if row.reduction == "mean" else row.pushes
     terms = factor * np.array([values_of(row, seed) for seed in seeds], np.float64)
     tolerance: Any = 0.5
@@ -195,6 +202,11 @@ def gradfold_exchange(client: Any, row: Row, worker: int) -> Exchange:
         push = job, number, worker, row.pushes - 1, gradients
         if row.calls == "separate":
             client.push(*push, final=True)
+            return client.pull(job, number).arrays
+        if row.calls == "each":
+            for sequence, (name, array) in enumerate(gradients.items(), row.pushes):
+                client.push_async(job, number, worker, sequence, {name: array})
+            client.push(job, number, worker, row.pushes - 1, final=True)
             return client.pull(job, number).arrays
         if row.calls == "async":
             return client.push_pull_async(*push).wait()[1].arrays

@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from gradfold._client.job import Job, Node, Part, Round
     from gradfold._client.operation import Operation, wait_any
     from gradfold._client.quantization import Quantized, dequantize, quantize
+    from gradfold._client.results import PullResult, PushResult
     from gradfold._client.rows import Rows
-    from gradfold._client.transfer import PullResult, PushResult
     from gradfold._elastic.loop import ElasticCheckpoint, ElasticLoop, LoopInfo, read_checkpoint
     from gradfold.errors import (
         AlreadyExists,
@@ -129,7 +129,7 @@ _MODULES = (
     "_client.operation",
     "_client.quantization",
     "_client.rows",
-    "_client.transfer",
+    "_client.results",
 )
 
 

@@ -1,4 +1,4 @@
-# Tests _client/client.py, _client/job.py, _client/transfer.py, _client/arrays.py, dtypes.py,
+# Tests _client/client.py, _client/job.py, _client/calls.py, _client/arrays.py, dtypes.py,
 # sum_types.py, gradfold/errors.py, gradfold/__init__.py, lib/call.c, quantization.py.
 """Jobs, pushes, pulls and errors."""
 

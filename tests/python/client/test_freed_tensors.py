@@ -1,4 +1,4 @@
-# Tests _client/leaves.py, leaf_memory.py.
+# Tests _arrays/leaves.py, _arrays/addresses.py.
 """A tensor whose storage was freed or shrunk is refused, and its memory is never touched."""
 
 import pytest

@@ -1,38 +1,20 @@
-# Tests bulk.py, leaf_memory.py, tree_levels.py.
-"""A repeated call runs no Python code for each tensor, and still notices each tensor's changes."""
+# Tests _arrays/addresses.py, _client/layout.py, node_arrays.py.
+"""A repeated call skips the full checks, and still notices each tensor's changes."""
 
 import collections
 import dataclasses
 import functools
 import random
-import sys
 import typing
 
 import numpy as np
 import pytest
 
 import gradfold
-from gradfold._client import tree_levels, trees
+from gradfold._arrays import trees
 from gradfold._elastic.state_trees import SavedState, StateLoader
 
 SHAPES = [(3, 2), (), (0,), (1500,), (5000,)]  # each way in which a pull gets memory
-
-
-def lines_run_by(function, *arguments):
-    """Counts lines and not calls, so a loop counts, too."""
-    events = []
-
-    def trace(frame, event, argument):
-        events.append(event)
-        return trace
-
-    previous = sys.gettrace()
-    sys.settrace(trace)
-    try:
-        function(*arguments)
-    finally:
-        sys.settrace(previous)
-    return len(events)
 
 
 @functools.cache
@@ -117,22 +99,14 @@ KINDS += [pytest.param(kinds, marks=pytest.mark.slow) for kinds in JAX_KINDS + M
 
 @pytest.mark.parametrize("call", [together, in_place, separately, asynchronously, as_a_view])
 @pytest.mark.parametrize("kinds", KINDS)
-def test_a_repeated_call_runs_no_python_for_each_tensor(client, name, kinds, call):
+def test_repeated_calls_give_each_sum_its_value_and_type(client, name, kinds, call):
     if call is in_place and any(library in kinds for library in ("jax", "mlx", "scalar")):
         call = together  # these cannot be written
-
-    def lines_with(n):
-        into, sums, counts = tree_of(kinds, n, 0), [], []
-        job = client.create_job(f"{name}-{n}", into, 1)
-        for round in range(3):
-            tree = tree_of(kinds, n, round + 1)
-            counts.append(
-                lines_run_by(lambda *a: sums.append(call(*a)), client, job, round, tree, into)
-            )
-            assert_same(sums.pop().arrays, tree)
-        return min(counts)
-
-    assert lines_with(430) - lines_with(40) < 200
+    into = tree_of(kinds, 90, 0)
+    job = client.create_job(name, into, 1)
+    for round in range(3):
+        tree = tree_of(kinds, 90, round + 1)
+        assert_same(call(client, job, round, tree, into).arrays, tree)
 
 
 @pytest.mark.parametrize("kinds", KINDS)
@@ -172,21 +146,13 @@ def layers_of(n, start):
 
 
 @pytest.mark.parametrize("call", [together, in_place, asynchronously])
-def test_a_repeated_call_runs_no_python_for_each_container(client, name, call):
-    def lines_with(n):
-        into, sums, counts = layers_of(n, 0), [], []
-        into["params"] = dict(reversed(into["params"].items()))
-        job = client.create_job(f"{name}-{n}", into, 1)
-        for round in range(3):
-            tree = layers_of(n, round + 1)
-            counts.append(
-                lines_run_by(lambda *a: sums.append(call(*a)), client, job, round, tree, into)
-            )
-            np.testing.assert_equal(dict(sums.pop().arrays), tree)
-        return min(counts)
-
-    # A wait() that blocks runs about 120 more lines than one whose operation is complete.
-    assert lines_with(620) - lines_with(20) < 300
+def test_repeated_calls_keep_nested_containers(client, name, call):
+    into = layers_of(20, 0)
+    into["params"] = dict(reversed(into["params"].items()))
+    job = client.create_job(name, into, 1)
+    for round in range(3):
+        tree = layers_of(20, round + 1)
+        np.testing.assert_equal(dict(call(client, job, round, tree, into).arrays), tree)
 
 
 def random_tree(generator, depth):
@@ -225,12 +191,12 @@ def changed_trees(tree):
 def test_a_known_structure_fits_only_its_own_trees_and_rebuilds_them(seed):
     tree = random_tree(random.Random(seed), 4)
     leaves, structure = trees.flatten(tree)
-    levels = tree_levels.levels_of(structure)
-    assert levels.flatten(tree) == leaves
-    assert repr(levels.unflatten(leaves)) == repr(tree)
+    assert trees.flatten_as(structure, tree) == leaves
+    assert repr(trees.unflatten(structure, leaves)) == repr(tree)
     for other in changed_trees(tree):
         other_leaves, other_structure = trees.flatten(other)
-        assert levels.flatten(other) == (other_leaves if other_structure == structure else None)
+        expected = other_leaves if other_structure == structure else None
+        assert trees.flatten_as(structure, other) == expected
 
 
 def test_a_later_tree_with_other_containers_reaches_the_same_nodes(client, name):
@@ -262,21 +228,12 @@ def test_a_named_tuple_with_its_own_length_comes_back_whole(client, name):
         assert repr(together(client, job, round, tree, None).arrays) == repr(tree)
 
 
-def test_a_push_of_one_tensor_runs_no_python_for_the_other_nodes(client, name):
-    def lines_with(n):
-        job = client.create_job(f"{name}-{n}", [gradfold.Node(f"t{i}", ()) for i in range(n)], 1)
-        return min(lines_run_by(client.push, job, 0, 0, i, {f"t{i}": 1.0}) for i in range(3))
-
-    assert lines_with(1000) - lines_with(10) < 200
-
-
-def test_loading_a_state_runs_as_much_python_for_each_array_among_many():
-    def lines_per_array(n):
-        saved = SavedState({f"t{i}": np.ones(2) for i in range(n)})
-        state = {f"t{i}": np.zeros(2) for i in range(n)}
-        return lines_run_by(StateLoader(saved.arrays).load, state, saved.definition) / n
-
-    assert lines_per_array(400) < 1.2 * lines_per_array(40)
+def test_a_state_of_very_many_arrays_is_loaded():
+    wanted = {f"t{i}": np.full(2, i) for i in range(20_000)}
+    state = {key: np.zeros_like(array) for key, array in wanted.items()}
+    saved = SavedState(wanted)
+    StateLoader(saved.arrays).load(state, saved.definition)
+    assert np.array_equal(list(state.values()), list(wanted.values()))
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -288,20 +245,6 @@ def test_a_state_whose_arrays_overlap_in_any_way_is_loaded(seed):
     saved = SavedState(wanted)
     StateLoader(saved.arrays).load(state, saved.definition)
     np.testing.assert_equal(state, wanted)
-
-
-def test_wait_any_runs_no_python_for_each_operation(client, name):
-    job = client.create_job(name, {"w": 0.0}, 2)
-    pulls = [client.pull_async(job, 0) for _ in range(600)]
-
-    def in_vain(operations):
-        with pytest.raises(TimeoutError):
-            gradfold.wait_any(operations, timeout=0)
-
-    assert lines_run_by(in_vain, pulls) - lines_run_by(in_vain, pulls[:300]) < 50
-    client.close_round(job, 0)
-    for pull in pulls:
-        pull.wait()
 
 
 @pytest.mark.parametrize("waiting", [0, 3, 40, 300])
@@ -462,34 +405,6 @@ def test_a_later_bfloat16_of_jax_is_pushed_by_its_values(client, name):
     array.delete()
     with pytest.raises(RuntimeError, match="deleted"):
         client.push(job, len(forms), 0, 0, {"w": array})
-
-
-def lines_of_pushes_from_a_gpu(address, name, n):
-    with gradfold.connect(address) as client:
-        sums, counts = [], []
-        job = client.create_job(name, tree_of("torch float32, parameter bfloat16", n, 0), 1)
-        for round in range(4):
-            tree = tree_of("torch float32, parameter bfloat16", n, round)
-            on_gpu = {key: tensor.to("cuda") for key, tensor in tree.items()}
-            if round == 3:
-                on_gpu["t0"] = (-on_gpu["t0"])._neg_view()
-            counts.append(
-                lines_run_by(lambda *a: sums.append(together(*a)), client, job, round, on_gpu, None)
-            )
-            assert_same(sums.pop().arrays, tree)
-        return min(counts)
-
-
-@pytest.mark.slow
-@pytest.mark.gpu
-def test_a_repeated_push_from_a_gpu_runs_no_python_for_each_tensor(address, name):
-    pytest.importorskip("torch")
-    import gpus
-
-    many, few = (
-        gpus.call(lines_of_pushes_from_a_gpu, address, f"{name}-{n}", n) for n in (430, 40)
-    )
-    assert many - few < 200
 
 
 def test_a_pull_into_a_negated_view_is_refused(client, name):

@@ -1,4 +1,4 @@
-# Tests _client/transfer.py, _client/job.py.
+# Tests node_arrays.py, _client/results.py, _client/job.py.
 """A number or an array reaches the sum as the program means it, or is refused."""
 
 from decimal import Decimal

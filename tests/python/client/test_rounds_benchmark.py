@@ -1,5 +1,6 @@
 """tests/benchmarks/rounds makes its tables, and reports no time for a wrong sum."""
 
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -12,9 +13,9 @@ BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 
 def test_each_row_gets_a_cpu_time_and_a_wall_time():
     rows = [
-        "3x4K,calls=separate",
+        "3x4K,calls=each",
         "2x256K,workers=3,pushes=2,durability=memory,calls=async,dtype=float16",
-        "20x64,path=tls,durability=memory,calls=into,dtype=int32,reduction=mean",
+        "20x64,path=tls,durability=memory,calls=into,tree=nested,dtype=int32,reduction=mean",
         "8of1000,path=tcp",
         "allof100,durability=memory",
     ]
@@ -25,6 +26,19 @@ def test_each_row_gets_a_cpu_time_and_a_wall_time():
     assert [name.strip(" `") for name, _, _ in cells] == 2 * rows
     assert all(float(gradfold.replace(",", "")) > 0 for _, gradfold, _ in cells)
     assert [bool(floor.strip()) for _, _, floor in cells] == 2 * [True, False, False, True, False]
+
+
+def test_a_row_over_its_budget_of_cpu_time_fails(monkeypatch):
+    monkeypatch.syspath_prepend(BENCHMARKS)
+    rounds = runpy.run_path(str(BENCHMARKS / "rounds"))
+    row, cost = rounds["Row"].parse("lora"), rounds["Cost"]
+    results = {
+        ("gradfold", row): [cost(1, 120), cost(1, 240), cost(1, 900)],
+        ("baseline", row): [cost(1, 100), cost(1, 200), cost(1, 100)],
+    }
+    rounds["check_budget"]([row], results, 1.25)
+    with pytest.raises(rounds["Failed"], match="exceed the budget of 1.1: lora"):
+        rounds["check_budget"]([row], results, 1.1)
 
 
 def test_one_wrong_element_is_noticed(monkeypatch):

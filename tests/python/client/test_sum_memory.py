@@ -1,4 +1,4 @@
-# Tests sum_memory.py.
+# Tests sum_memory.py, leases.py.
 """A pull reuses the memory of a sum only when the program has dropped all that points into it."""
 
 import concurrent.futures

@@ -1,4 +1,4 @@
-# Tests _client/trees.py, leaves.py.
+# Tests _arrays/trees.py, leaves.py, _client/keys.py.
 """Gradients as frameworks make them: trees, any names, scalars, strides and foreign arrays."""
 
 import collections
@@ -12,7 +12,8 @@ import pytest
 
 import gradfold
 from gradfold import Node, Rows
-from gradfold._client import arrays, dtypes, ffi
+from gradfold._arrays import dtypes
+from gradfold._client import arrays, ffi
 
 W = np.arange(6, dtype=np.float32).reshape(2, 3)
 Dense = collections.namedtuple("Dense", ["kernel", "bias"])
@@ -245,7 +246,7 @@ def test_a_number_is_rounded_as_by_a_cast_in_the_default_mode(dtype):
     for number in [*numbers.tolist(), 0.1, -0.0, 5e-324, 65519.9, 65520, 2049, 2051, np.inf]:
         with np.errstate(over="ignore"):
             cast = np.asarray(number, dtypes.NUMPY[dtype])
-        assert arrays.nearest(number, dtype).tobytes() == cast.tobytes(), number
+        assert dtypes.nearest(number, dtype).tobytes() == cast.tobytes(), number
 
 
 class Attributes(dict):

@@ -1,4 +1,4 @@
-# Tests _client/initial.py, _client/rows.py, lib/loading.c.
+# Tests _client/initial.py, _client/rows.py, row_entries.py, lib/loading.c.
 """Jobs that hold weights: their loading, their versions, and the rows of tables."""
 
 import logging

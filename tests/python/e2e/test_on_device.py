@@ -1,4 +1,4 @@
-# Tests torch_gradients.py, gradient_stream.c.
+# Tests torch_gradients.py, _arrays/devices.py, gradient_stream.c.
 """Trainings on a stand-in GPU end with the bits of the same trainings on the CPU.
 
 A row of the table names a training and its options. A missing wait of the host changes the bits,

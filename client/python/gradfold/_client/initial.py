@@ -7,12 +7,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradfold import errors
-from gradfold._client import arrays, leaves, tied_weights, transfer, trees
-from gradfold._client.dtypes import DTYPES, NUMPY
+from gradfold._arrays import leaves, trees
+from gradfold._arrays.dtypes import DTYPES, NUMPY, dtype_of_leaf, with_dtype_of_node
+from gradfold._arrays.leaves import LeafType
+from gradfold._arrays.trees import Tree
+from gradfold._client import keys, tied_weights
 from gradfold._client.ffi import CODES, CData, ffi
 from gradfold._client.job import Node
-from gradfold._client.leaves import LeafType
-from gradfold._client.trees import Tree
 
 _NAMED_MAX = 20  # the number of entries that one message names
 
@@ -57,8 +58,8 @@ class InitialWeights:
 
     def __init__(self, job: str, tree: Tree):
         self._what = f"cannot create job {job!r}"
-        self._leaves, structure = transfer.flatten_tensors(trees.as_container(tree, "initial"))
-        self._keys = transfer.keys_of(structure)
+        self._leaves, structure = keys.flatten_tensors(trees.as_container(tree, "initial"))
+        self._keys = keys.keys_of(structure)
         self._arrays: list[tuple[NDArray[Any], LeafType]] = []
         for key, leaf in zip(self._keys, self._leaves):
             leaves.refuse_masked(leaf, self._what)
@@ -96,11 +97,9 @@ class InitialWeights:
             if key not in ids:
                 raise errors.UnknownNode(f"{self._what}: `initial` has {key!r}, which is no node")
             node = nodes[ids[key]]
-            array = (
-                arrays.with_dtype_of_node(leaf, node.dtype) if type(leaf) in (int, float) else array
-            )
+            array = with_dtype_of_node(leaf, node.dtype) if type(leaf) in (int, float) else array
             array = np.asarray(array)
-            dtype = arrays.dtype_of_leaf(array, leaf_type, f"{self._what}: {key!r}")
+            dtype = dtype_of_leaf(array.dtype, leaf_type, f"{self._what}: {key!r}")
             array, dtype = _widened(array, dtype, node)
             shape = ffi.new("uint64_t[]", array.shape)
             data = ffi.from_buffer(np.asarray(array, order="C"))

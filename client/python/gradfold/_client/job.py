@@ -8,11 +8,12 @@ from typing import Any
 import numpy as np
 
 from gradfold import errors
-from gradfold._client import leaves, trees
-from gradfold._client.arrays import JobAndPart, dtype_name, dtype_of_leaf, unsigned
+from gradfold._arrays import leaves, trees
+from gradfold._arrays.dtypes import dtype_name, dtype_of_leaf
+from gradfold._arrays.trees import Structure, Tree
+from gradfold._client.arrays import JobAndPart, unsigned
 from gradfold._client.ffi import CODES, NAMES, ROUND_STATES, CData, ffi, lib, to_str
 from gradfold._client.quantization import Quantized
-from gradfold._client.trees import Structure, Tree
 
 
 @dataclass(frozen=True)
@@ -209,7 +210,7 @@ def _node_like(name: str, leaf: Any) -> Node:
         return Node(name, leaf.shape, leaf.dtype)
     leaves.refuse_sparse(leaf, f"node {name!r}")
     array, leaf_type = leaves.any_to_numpy(leaves.readable_like(leaf))
-    node = Node(name, array.shape, dtype_of_leaf(array, leaf_type, f"node {name!r}"))
+    node = Node(name, array.shape, dtype_of_leaf(array.dtype, leaf_type, f"node {name!r}"))
     object.__setattr__(node, "_library", leaf_type.library)
     return node
 

@@ -1,17 +1,14 @@
 """Arrays of the dtypes "i8_block" and "i4_block", with about 8 and 4 bits for an element."""
 
-import itertools
 import math
-from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike, NDArray
 
-from gradfold._client import bulk
-from gradfold._client.dtypes import DTYPES, QUANTIZED
+from gradfold._arrays.dtypes import DTYPES, QUANTIZED
+from gradfold._arrays.leaves import refuse_masked
 from gradfold._client.ffi import CODES, ffi, lib
-from gradfold._client.leaves import refuse_masked
 
 
 class Quantized:
@@ -61,34 +58,6 @@ class Quantized:
 
     def __repr__(self) -> str:
         return f"<gradfold.Quantized, {self.dtype}, shape {self.shape}>"
-
-
-class Wrapper:
-    """Makes a `Quantized` of the memory of each quantized array, with no Python code for each.
-
-    Args:
-        kinds: The shape and the dtype of each array. Some dtypes may not be quantized.
-    """
-
-    def __init__(self, kinds: Sequence[tuple[tuple[int, ...], str]]):
-        self._is_quantized = [dtype in QUANTIZED for _, dtype in kinds]
-        self._attributes = []
-        for shape, dtype in itertools.compress(kinds, self._is_quantized):
-            no_memory = np.broadcast_to(np.uint8(0), Quantized.bytes_of(shape, dtype))
-            self._attributes.append(vars(Quantized(shape, no_memory, dtype)))
-
-    def wrap(self, arrays: Sequence[Any]) -> Sequence[Any]:
-        """Takes uint8 for each quantized array, and returns the other arrays as they are."""
-        if not self._attributes:
-            return arrays
-        repeat = itertools.repeat
-        wrapped = list(map(object.__new__, repeat(Quantized, len(self._attributes))))
-        bulk.run(map(setattr, wrapped, repeat("__dict__"), map(dict.copy, self._attributes)))
-        memories = itertools.compress(arrays, self._is_quantized)
-        bulk.run(map(setattr, wrapped, repeat("memory"), memories))
-        arrays = list(arrays)
-        bulk.replace(arrays, self._is_quantized, wrapped)
-        return arrays
 
 
 def quantize(array: ArrayLike, out: Quantized | None = None, dtype: str | None = None) -> Quantized:

@@ -10,11 +10,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradfold import errors
-from gradfold._client import leaves, trees
-from gradfold._client.dtypes import NUMPY
+from gradfold._arrays import leaves, trees
+from gradfold._arrays.dtypes import NUMPY
+from gradfold._arrays.leaves import LeafType
+from gradfold._arrays.trees import Path, Tree
 from gradfold._client.job import Job, Node
-from gradfold._client.leaves import LeafType
-from gradfold._client.trees import Path, Tree
 
 Ids = NDArray[np.int64]
 

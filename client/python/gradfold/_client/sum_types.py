@@ -6,7 +6,6 @@ a sum is a NumPy array.
 
 import functools
 import itertools
-import operator
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -14,11 +13,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gradfold._client import bulk, leaves
-from gradfold._client.arrays import Array
-from gradfold._client.dtypes import DTYPES, QUANTIZED
+from gradfold._arrays import leaves
+from gradfold._arrays.dtypes import DTYPES, QUANTIZED
+from gradfold._arrays.leaves import LeafType
 from gradfold._client.job import Node
-from gradfold._client.leaves import LeafType
 
 Libraries = Mapping[int, str]  # the `LeafType.library` for the id of a node
 
@@ -66,7 +64,7 @@ class SumTypes:
 
     def libraries_of(self, ids: Sequence[int]) -> list[str | None]:
         """Returns the library to which each sum is converted, or [] if no sum is converted."""
-        return list(map(self._converted.get, ids)) if self._converted else []
+        return [self._converted.get(node_id) for node_id in ids] if self._converted else []
 
 
 class Converter:
@@ -74,69 +72,55 @@ class Converter:
 
     def __init__(self, nodes: Sequence[Node], libraries: list[str | None]):
         self.libraries = libraries
-        self._groups = bulk.Groups(zip(libraries, (node.dtype for node in nodes)))
-        self._nodes = self._groups.split(nodes)
+        self._nodes = nodes
+        self._places: dict[tuple[str, str], list[int]] = {}  # by library and dtype
+        for place, (library, node) in enumerate(zip(libraries, nodes)):
+            if library is not None and node.dtype not in QUANTIZED:
+                self._places.setdefault((library, node.dtype), []).append(place)
         self._is_repeated = False
 
-    def convert(self, sums: Sequence[Array]) -> Sequence[Any]:
-        """Takes sums that are either all writable or all read-only."""
-        groups = zip(self._groups.places, self._groups.split(sums), self._nodes)
-        converted = [
-            _convert_alike(alike, nodes, *kind, self._is_repeated) for kind, alike, nodes in groups
-        ]
+    def convert(self, sums: Sequence[Any]) -> list[Any]:
+        converted = list(sums)
+        for (library, dtype), places in self._places.items():
+            alike = [sums[place] for place in places]
+            if library == "torch":
+                alike = _to_torch(alike, dtype)
+            elif library in _JAX and self._is_repeated and len(places) >= _JAX_BATCH_MIN:
+                alike = _to_jax(alike, self._nodes[places[0]], library)
+            else:
+                alike = [_convert(sums[place], self._nodes[place], library) for place in places]
+            for place, array in zip(places, alike):
+                converted[place] = array
         self._is_repeated = True
-        return self._groups.join(converted)
+        return converted
 
 
 @functools.cache
 def _jax_converter(library: str) -> Any:
-    """Only a compiled function takes many arrays without Python code for each."""
+    """One call of a compiled function is much faster than a call of JAX for each array."""
     leaf_type = LeafType(library)
     return sys.modules["jax"].jit(lambda sums: [leaves.from_numpy(s, leaf_type) for s in sums])
 
 
-def _to_jax(sums: Sequence[NDArray[Any]], library: str) -> list[Any]:
-    batches = map(list, itertools.batched(sums, _JAX_BATCH_MAX, strict=False))
-    return list(itertools.chain.from_iterable(map(_jax_converter(library), batches)))
-
-
-def _to_torch(sums: Sequence[NDArray[Any]], dtype: str) -> list[Any]:
-    if not sums[0].flags.writeable:  # PyTorch has no read-only tensors
-        sums = list(map(np.ndarray.copy, sums))
-    torch = sys.modules["torch"]
-    if dtype != "bf16":
-        return list(map(torch.from_numpy, sums))
-    bits = map(torch.from_numpy, map(np.ndarray.view, sums, itertools.repeat(np.dtype("i2"))))
-    return list(map(torch.Tensor.view, bits, itertools.repeat(torch.bfloat16)))
-
-
-def _to_mlx(sums: Sequence[NDArray[Any]], dtype: str) -> list[Any]:
-    mlx = sys.modules["mlx.core"]
-    stored_as = getattr(mlx, DTYPES[dtype].stored_as)  # MLX 0.32 would make float32 of float64
-    arrays = map(mlx.array, sums, itertools.repeat(stored_as))
-    if dtype != "bf16":
-        return list(arrays)
-    return list(map(mlx.array.view, arrays, itertools.repeat(mlx.bfloat16)))
-
-
-def _convert_alike(
-    sums: Sequence[Any], nodes: Sequence[Node], library: str | None, dtype: str, is_repeated: bool
-) -> Sequence[Any]:
-    """Runs Python code for each sum only for numbers, and for JAX until a compilation pays."""
-    if library is None or dtype in QUANTIZED:
+def _to_jax(sums: list[NDArray[Any]], node: Node, library: str) -> list[Any]:
+    """Takes sums with the dtype of the node."""
+    dtype = _convert(sums[0], node, "numpy").dtype
+    if not leaves.jax_has(dtype):
         return sums
-    if library == "torch":
-        return _to_torch(sums, dtype)
-    if library == "mlx":
-        return _to_mlx(sums, dtype)
-    is_jax, is_worth_compiling = library in _JAX, is_repeated and len(sums) >= _JAX_BATCH_MIN
-    if library == "number" or (is_jax and not is_worth_compiling):
-        return list(map(_convert, sums, nodes, itertools.repeat(library)))
-    numpy_dtype = _convert(sums[0], nodes[0], "numpy").dtype
-    sums = list(map(np.ndarray.view, sums, itertools.repeat(numpy_dtype)))
-    if library == "scalar":  # an array with dimensions stays an array
-        return list(map(operator.getitem, sums, itertools.repeat(())))
-    return _to_jax(sums, library) if is_jax and leaves.jax_has(numpy_dtype) else sums
+    converted = []
+    for batch in itertools.batched(sums, _JAX_BATCH_MAX, strict=False):
+        converted += _jax_converter(library)([array.view(dtype) for array in batch])
+    return converted
+
+
+def _to_torch(sums: list[NDArray[Any]], dtype: str) -> list[Any]:
+    """Takes sums that are either all writable or all read-only."""
+    if not sums[0].flags.writeable:  # PyTorch has no read-only tensors
+        sums = [array.copy() for array in sums]
+    torch = sys.modules["torch"]
+    if dtype == "bf16":
+        return [torch.from_numpy(array.view(np.int16)).view(torch.bfloat16) for array in sums]
+    return [torch.from_numpy(array) for array in sums]
 
 
 def _convert(array: NDArray[Any], node: Node, library: str) -> Any:

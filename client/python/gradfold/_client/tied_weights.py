@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradfold import errors
-from gradfold._client import leaves
+from gradfold._arrays import leaves
 from gradfold._client.arrays import Key
 
 

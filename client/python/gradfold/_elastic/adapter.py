@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 from gradfold import errors
-from gradfold._client.trees import Tree
+from gradfold._arrays.trees import Tree
 from gradfold._elastic.outer_step_limits import RULE
 
 Lines = dict[str, str]  # the text of each setting, by its key

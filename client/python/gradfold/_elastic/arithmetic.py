@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from gradfold._client import leaves
+from gradfold._arrays import leaves
 
 # Variables with these prefixes choose the kernels of a processor, or how many threads share a sum.
 _PREFIXES = ("OMP_", "MKL_", "OPENBLAS_", "ONEDNN_", "DNNL_", "NPY_", "XLA_")

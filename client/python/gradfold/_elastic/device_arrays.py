@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gradfold._client import leaves
-from gradfold._client.leaves import LeafType
-from gradfold._elastic import torch_gradients
+from gradfold._arrays import devices, leaves
+from gradfold._arrays.leaves import LeafType
 
 if TYPE_CHECKING:
     from gradfold._torch_utils.streams import Window
@@ -29,7 +28,7 @@ class DeviceArray(NamedTuple):
         if leaves.is_instance(leaf, "jax", "Array"):
             leaf = leaf.copy()  # JAX keeps the host's copy for as long as the array lives
         else:
-            (leaf,) = torch_gradients.to_host([leaf])
+            (leaf,) = devices.to_host([leaf])
         array, _ = leaves.any_to_numpy(leaf)
         if (array.dtype, array.shape) != (self.dtype, self.shape):
             raise TypeError(
@@ -53,7 +52,7 @@ class Reader:
     def read(self, number: int) -> NDArray[Any]:
         """Returns a contiguous copy on the host, which is valid until the next call."""
         array = self._arrays[number]
-        if number not in self._unread and torch_gradients.has_streams(array.leaf):
+        if number not in self._unread and devices.has_streams(array.leaf):
             self._move_window(number)
         if number not in self._unread:  # the array is unusual, or larger than the window
             return array.read()
@@ -68,7 +67,7 @@ class Reader:
         from gradfold._torch_utils import streams
 
         following = (self._arrays[number].leaf for number in range(first, len(self._arrays)))
-        neighbors = itertools.takewhile(torch_gradients.has_streams, following)
+        neighbors = itertools.takewhile(devices.has_streams, following)
         self._window = self._window or streams.Window()
         self._unread = {}
         self._unread.update(enumerate(self._window.show(neighbors), first))
@@ -81,7 +80,7 @@ def read_scalars(arrays: dict[str, NDArray[Any] | DeviceArray]) -> None:
         for name, array in arrays.items()
         if isinstance(array, DeviceArray) and not array.shape
     }
-    for name, copy in zip(scalars, torch_gradients.to_host(list(scalars.values()))):
+    for name, copy in zip(scalars, devices.to_host(list(scalars.values()))):
         arrays[name], _ = leaves.any_to_numpy(copy)
 
 
@@ -114,6 +113,6 @@ def describe(leaf: Any) -> tuple[DeviceArray, LeafType] | None:
     else:
         return None
     shape = tuple(leaf.shape)
-    if 0 in shape or not (shape or torch_gradients.has_streams(leaf)):
+    if 0 in shape or not (shape or devices.has_streams(leaf)):
         return None
     return DeviceArray(leaf, element.dtype, shape), leaf_type

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from gradfold._client import leaves
+from gradfold._arrays import leaves
 
 # The dimensions that are longer than 1, from the outermost to the innermost: (0, 2, 3, 1) for
 # channels_last. Row-major order is always written as ROW_MAJOR.

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 import torch
 
-from gradfold._client.dtypes import DTYPES
+from gradfold._arrays.dtypes import DTYPES
 
 _NAMES = {getattr(torch, row.long_name): name for name, row in DTYPES.items() if row.long_name}
 OTHER_OPERATIONS = {

@@ -10,8 +10,9 @@ from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple
 
 from gradfold import errors
+from gradfold._arrays.dtypes import dtype_name
 from gradfold._client import environment, interrupt
-from gradfold._client.arrays import dtype_name, milliseconds
+from gradfold._client.arrays import milliseconds
 from gradfold._client.client import DEFAULT_ADDRESS
 from gradfold._client.ffi import CODES, CData, Struct, ffi, lib, to_str
 from gradfold._util import env

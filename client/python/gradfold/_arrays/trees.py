@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from gradfold._client.leaves import is_array
+from gradfold._arrays.leaves import is_array
 
 Tree = Any
 Path = tuple[Any, ...]  # the keys, field names and indices from the root to a leaf
@@ -31,7 +31,7 @@ class Builder(Protocol):
     """Makes a container from its children.
 
     A builder is part of a `Structure`, so it can be compared, hashed and pickled, and it keeps no
-    leaf alive. The builders below are named tuples, because these are hashed without Python code.
+    leaf alive. The builders below are named tuples, because these are hashed quickly.
     """
 
     def __call__(self, children: dict[Any, Tree], /) -> Tree: ...
@@ -122,12 +122,13 @@ def open_container(tree: Tree) -> Container | None:
 
 def are_leaves(values: Collection[Tree]) -> bool:
     """Returns True if all values are leaves. It asks `open_container()` once for each type."""
-    types = set(map(type, values))
+    types = {type(value) for value in values}
     if types <= {np.ndarray}:
         return True
     if not types.isdisjoint((dict, list, tuple, NoneType)):
         return False
-    return not any(map(open_container, dict(zip(map(type, values), values)).values()))
+    examples = {type(value): value for value in values}
+    return not any(open_container(example) for example in examples.values())
 
 
 def as_container(tree: Tree, argument: str) -> Tree:
@@ -167,15 +168,6 @@ def _build_none(_: dict[Any, Tree]) -> None:
 _STRUCTURE_OF_NONE = Structure((), (), _build_none)
 
 
-def type_of(structure: Structure) -> type:
-    """Returns the type of the outermost container, or `object` for a pytree of JAX."""
-    if structure.rebuild is dict:
-        return dict
-    if structure.rebuild is _build_none:
-        return NoneType
-    return getattr(structure.rebuild, "container_type", object)
-
-
 def flatten(tree: Tree) -> tuple[list[Any], Structure | None]:
     """Returns the leaves of a tree in order, and its structure. A leaf has the structure None."""
     leaves: list[Any] = []
@@ -195,6 +187,38 @@ def _flatten_into(leaves: list[Any], tree: Tree) -> Structure | None:
         return Structure(keys, (), container.rebuild)
     structures = tuple([_flatten_into(leaves, child) for child in children])
     return Structure(keys, structures if any(structures) else (), container.rebuild)
+
+
+def flatten_as(structure: Structure, tree: Tree) -> list[Any] | None:
+    """Returns the leaves of a tree, or None if it has a different structure.
+
+    To compare a nested tree with a known structure is faster than to make its structure anew.
+    """
+    leaves: list[Any] = []
+    if not _flatten_as_into(leaves, structure, tree):
+        return None
+    return leaves if are_leaves(leaves) else None
+
+
+def _flatten_as_into(leaves: list[Any], structure: Structure, tree: Tree) -> bool:
+    keys, structures, rebuild = structure
+    children = tree
+    if type(tree) is not dict or rebuild is not dict:
+        container = open_container(tree)
+        if container is None or container.rebuild != rebuild:
+            return tree is None and rebuild is _build_none
+        children = container.children
+    if tuple(children) != keys:
+        return False
+    if not structures:
+        leaves += children.values()
+        return True
+    for child_structure, child in zip(structures, children.values()):
+        if child_structure is None:
+            leaves.append(child)
+        elif not _flatten_as_into(leaves, child_structure, child):
+            return False
+    return True
 
 
 def unflatten(structure: Structure | None, leaves: Iterable[Any]) -> Tree:

@@ -3,6 +3,8 @@
 This module imports no framework. A program that has an array of one has imported it.
 """
 
+import functools
+import inspect
 import sys
 from typing import Any, NamedTuple
 
@@ -10,6 +12,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 _DEVICES_WITH_STORAGES = ("cuda", "mps", "xpu")  # the storage of a lazy device says nothing
+
+# A subclass that replaces one of these may have a value that is not its memory.
+_OF_NDARRAY = "shape dtype nbytes base __buffer__".split()
+_OF_TENSOR = "shape dtype is_cpu detach cpu numpy __torch_function__ __torch_dispatch__".split()
 
 
 class LeafType(NamedTuple):
@@ -39,6 +45,33 @@ def is_array(leaf: object) -> bool:
         or is_instance(leaf, "jax", "Array")
         or is_instance(leaf, "mlx.core", "array")
     )
+
+
+def _inherits(leaf_type: type, base: type, names: list[str]) -> bool:
+    return issubclass(leaf_type, base) and all(
+        inspect.getattr_static(leaf_type, name, None) is inspect.getattr_static(base, name, None)
+        for name in names
+    )
+
+
+@functools.lru_cache(maxsize=64)
+def plain_library(leaf_type: type) -> str | None:
+    """Returns "numpy" or "torch" for a type of arrays whose memory contains their values."""
+    torch, masked = sys.modules.get("torch"), sys.modules.get("numpy.ma")
+    if masked is not None and issubclass(leaf_type, masked.MaskedArray):
+        return None
+    if _inherits(leaf_type, np.ndarray, _OF_NDARRAY):
+        return "numpy"
+    if torch is None:
+        return None
+    base = torch.nn.Parameter if issubclass(leaf_type, torch.nn.Parameter) else torch.Tensor
+    return "torch" if _inherits(leaf_type, base, _OF_TENSOR) else None
+
+
+def is_plain_tensor(leaf: Any) -> bool:
+    """Returns True for a dense tensor of PyTorch whose type has a `plain_library()`."""
+    leaf_type: type = type(leaf)
+    return plain_library(leaf_type) == "torch" and leaf.layout is sys.modules["torch"].strided
 
 
 def refuse_masked(leaf: object, what: str) -> None:

@@ -1,0 +1,222 @@
+"""The arguments of one push or one pull, as the C library takes them."""
+
+import functools
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from gradfold._arrays import leases, trees
+from gradfold._client import arrays, row_entries, rows
+from gradfold._client.arrays import JobAndPart, milliseconds, unsigned
+from gradfold._client.ffi import ROUND_STATES, CData, Struct, ffi, lib, to_str
+from gradfold._client.guard import Guard, Owned
+from gradfold._client.layout import Layout, field_slice
+from gradfold._client.results import PullResult
+from gradfold._client.sum_memory import SparesGetter
+
+Scalars = Mapping[str, float]
+NO_SCALARS: Scalars = {}
+WEIGHT_MAX = 2**24
+
+_CONTRIBUTIONS = field_slice("gf_gradient", "contributions", "uint32_t")
+_WEIGHTS = field_slice("gf_gradient", "weight", "uint32_t")
+
+
+@dataclass(slots=True)
+class PushOptions:
+    """`Client.push()` explains the fields."""
+
+    round: int | None
+    worker: int
+    sequence: int | None
+    final: bool
+    checksum: bool
+    scalars: Scalars
+    weight: int
+    timeout: float | None
+    is_async: bool = False
+
+
+@dataclass(slots=True)
+class PullOptions:
+    """`Client.pull()` explains the fields. `view` is for `Client.pull_view()`."""
+
+    round: int | None
+    timeout: float | None
+    wait: bool = True
+    view: bool = False
+
+
+@functools.lru_cache(maxsize=1024)
+def _common_fields(
+    struct: str, place: JobAndPart, job_id: int
+) -> tuple[Callable[[], CData], CData]:
+    """Returns a maker of arguments that name the job, and the job's name, which they borrow."""
+    job = ffi.new("char[]", place.job)
+    template = ffi.new(f"{struct} *", {"size": ffi.sizeof(struct), "job": job, "job_id": job_id})
+    # A simple job has one part. The server reads such requests faster.
+    if place.part and (ffi.string(place.part.pointer.name) or place.part.pointer.number):
+        template.part = place.part.pointer
+    return functools.partial(ffi.new, ffi.typeof(template), template[0]), job
+
+
+def _checked_weight(given: Any) -> int:
+    weight = arrays.whole_weight(given)
+    if weight == 0:
+        raise ValueError(
+            "weight is 0, but must be at least 1. A worker without samples should push no "
+            "tensors: push(job, round, worker, sequence, final=True)"
+        )
+    if not 1 <= weight <= WEIGHT_MAX:
+        raise ValueError(f"weight is {weight}, but must be 1 to {WEIGHT_MAX}")
+    return weight
+
+
+class Push:
+    """The arguments of one push. They must exist until it is complete.
+
+    Args:
+        job_id: The id of the layout's job. With 0, the library uses the id that it remembers.
+
+    Attributes:
+        libraries: The libraries that the leaves come from, which decide the types of the sums.
+    """
+
+    def __init__(
+        self,
+        place: JobAndPart,
+        job_id: int,
+        layout: Layout,
+        leaves: list[Any],
+        options: PushOptions,
+    ):
+        weight = options.weight
+        if type(weight) is not int or not 1 <= weight <= WEIGHT_MAX:
+            weight = _checked_weight(weight)
+        self.place, self.job_id, self.layout = place, job_id, layout
+        if layout.tables:
+            entries, self.libraries, memory = row_entries.tensors(layout, leaves)
+        else:
+            entries, self.libraries, memory = layout.tensors(leaves)
+        self._memories = [memory]
+        new_arguments, job = _common_fields("gf_push_args", place, job_id)
+        pointer = new_arguments()
+        if options.round is None:
+            pointer.round = lib.GF_OPEN_ROUND
+        else:
+            pointer.round = unsigned("round", options.round, 64)
+        pointer.worker = unsigned("worker", options.worker, 32)
+        if options.sequence is None:
+            pointer.sequence = lib.GF_NEW_SEQUENCE
+        else:
+            pointer.sequence = unsigned("sequence", options.sequence, 64)
+        pointer.final, pointer.checksum = bool(options.final), bool(options.checksum)
+        pointer.tensors, pointer.n_tensors = entries, len(entries)
+        if options.timeout is not None:
+            pointer.timeout_ms = milliseconds(options.timeout)
+        pointer.weight = weight
+        if options.is_async:  # the program may change its arrays, except those of `Client.buffer()`
+            pointer.copy = not leases.are_lent(arrays.memory_of(leaf) for leaf in leaves)
+        names = numbers = None
+        if scalars := options.scalars:
+            names = [ffi.new("char[]", name.encode()) for name in scalars]
+            values = [float(value) for value in scalars.values()]
+            numbers = ffi.new("gf_scalar[]", list(zip(names, values)))
+            pointer.scalars, pointer.n_scalars = numbers, len(scalars)
+        borrowed = place, job, entries, self._memories, names, numbers
+        self.arguments = Struct.around(pointer, borrowed)
+
+    def release_copied(self) -> None:
+        """Call it after the submission, so that only the library's copy stays in memory."""
+        if self.arguments.pointer.copy:
+            self._memories.clear()
+
+    def title(self) -> str:
+        """Returns the key of the push, for messages."""
+        fields = self.arguments.pointer
+        round_text = "open round" if fields.round == lib.GF_OPEN_ROUND else f"round {fields.round}"
+        job = to_str(fields.job)
+        is_new = fields.sequence == lib.GF_NEW_SEQUENCE
+        sequence_text = "new sequence" if is_new else f"sequence {fields.sequence}"
+        return f"job {job}, {round_text}, worker {fields.worker}, {sequence_text}"
+
+
+class Pull:
+    """The arguments of one pull, and its arrays. They must exist until it is complete.
+
+    Args:
+        job_id: The id of the layout's job.
+        targets: The program's array for each leaf, or None for new arrays. A view ignores them.
+        spares: Returns memory for new arrays.
+        libraries: The library of each new array. None, or an empty list, means a NumPy array.
+        asked: The ids for each table of which only some rows are pulled.
+    """
+
+    def __init__(
+        self,
+        place: JobAndPart,
+        job_id: int,
+        layout: Layout,
+        targets: list[Any] | None,
+        spares: SparesGetter,
+        libraries: list[str | None],
+        asked: Mapping[int, rows.Ids] | None,
+        options: PullOptions,
+    ):
+        if not layout.nodes:
+            raise ValueError("cannot pull: no node is given")
+        view = options.view
+        self.has_into = targets is not None and not view
+        self._layout = layout
+        self._libraries = libraries if view or targets is None else []
+        self._sums: list[Any]
+        borrowed = ids = None
+        if asked:
+            self._sums, self._entries, ids, borrowed = row_entries.gradients(
+                layout, asked, targets, spares
+            )
+        elif view:
+            self._sums, self._entries = [], layout.gradients.copy()
+        elif targets is None:
+            self._sums, self._entries = layout.new_sums(spares)
+        else:
+            self._sums = targets
+            self._entries, borrowed = layout.targets(targets)
+        new_arguments, job = _common_fields("gf_pull_args", place, job_id)
+        pointer = new_arguments()
+        if options.round is None:
+            pointer.round = lib.GF_NEWEST_ROUND
+        else:
+            pointer.round = unsigned("round", options.round, 64)
+        pointer.gradients, pointer.n_gradients = self._entries, len(self._entries)
+        pointer.no_wait, pointer.view = not options.wait, view
+        if options.timeout is not None:
+            pointer.timeout_ms = milliseconds(options.timeout)
+        if ids is not None:
+            pointer.rows, pointer.n_rows = ids, len(ids)
+        kept = place, job, self._entries, self._sums, ids, borrowed
+        self.arguments = Struct.around(pointer, kept)
+
+    def result(self, result: CData, guard: Guard) -> PullResult:
+        """Makes trees from a gf_pull_result, and takes its view."""
+        entries, sums = self._entries, self._sums
+        if self.arguments.pointer.view:
+            owner = Owned(guard, ffi.new("gf_view **", result.view), lib.gf_view_free)
+            sums = self._layout.views(owner, entries)
+        if self._libraries:
+            sums = self._layout.convert(sums, self._libraries)
+        counts = memoryview(ffi.buffer(entries)).cast("I")
+        all_counts = counts[_CONTRIBUTIONS].tobytes() + counts[_WEIGHTS].tobytes()
+        return PullResult(
+            result.round,
+            ROUND_STATES[result.state],
+            trees.unflatten(self._layout.structure, sums),
+            self._layout.structure,
+            None if result.is_version else all_counts,
+        )
+
+    def result_of(self, handle: CData, guard: Guard) -> PullResult:
+        """Like `result()`, for a complete gf_op."""
+        result = ffi.new("gf_pull_result *")
+        lib.gf_op_pull_result(handle, result)
+        return self.result(result, guard)
