@@ -146,13 +146,6 @@ def refuse_freed(leaf: object, what: str) -> None:
         )
 
 
-def readable_like(leaf: Any) -> Any:
-    """For a leaf of which only the shape and the dtype matter: replaces a freed tensor."""
-    if is_freed(leaf):
-        return leaf.new_zeros((), device="cpu").expand(leaf.shape)
-    return leaf
-
-
 def dense(leaf: Any) -> Any:
     """Returns a sparse tensor of PyTorch as a dense one, and anything else as it is."""
     if not is_sparse(leaf):

@@ -6,13 +6,15 @@ from dataclasses import dataclass
 from typing import Any
 
 from gradfold._arrays import leases, trees
-from gradfold._client import arrays, row_entries, rows
+from gradfold._arrays.devices import Devices, Upload
+from gradfold._client import arrays, device_leaves, row_entries, rows
 from gradfold._client.arrays import JobAndPart, milliseconds, unsigned
 from gradfold._client.ffi import ROUND_STATES, CData, Struct, ffi, lib, to_str
 from gradfold._client.guard import Guard, Owned
 from gradfold._client.layout import Layout, field_slice
 from gradfold._client.results import PullResult
 from gradfold._client.sum_memory import SparesGetter
+from gradfold._client.sum_types import SumTypes
 
 Scalars = Mapping[str, float]
 NO_SCALARS: Scalars = {}
@@ -72,6 +74,12 @@ def _checked_weight(given: Any) -> int:
     return weight
 
 
+def _may_change(leaves: list[Any], on_host: list[Any]) -> bool:
+    """False if each leaf has a stand-in, or is an array of `Client.buffer()`."""
+    of_program = (leaf for leaf, sent in zip(leaves, on_host) if leaf is sent)
+    return not leases.are_lent(arrays.memory_of(leaf) for leaf in of_program)
+
+
 class Push:
     """The arguments of one push. They must exist until it is complete.
 
@@ -80,6 +88,7 @@ class Push:
 
     Attributes:
         libraries: The libraries that the leaves come from, which decide the types of the sums.
+        devices: Likewise, for the leaves that are not on the host.
     """
 
     def __init__(
@@ -88,16 +97,18 @@ class Push:
         job_id: int,
         layout: Layout,
         leaves: list[Any],
+        spares: SparesGetter,
         options: PushOptions,
     ):
         weight = options.weight
         if type(weight) is not int or not 1 <= weight <= WEIGHT_MAX:
             weight = _checked_weight(weight)
         self.place, self.job_id, self.layout = place, job_id, layout
+        on_host, self.devices = device_leaves.pushed(layout, leaves, spares)
         if layout.tables:
-            entries, self.libraries, memory = row_entries.tensors(layout, leaves)
+            entries, self.libraries, memory = row_entries.tensors(layout, on_host)
         else:
-            entries, self.libraries, memory = layout.tensors(leaves)
+            entries, self.libraries, memory = layout.tensors(on_host)
         self._memories = [memory]
         new_arguments, job = _common_fields("gf_push_args", place, job_id)
         pointer = new_arguments()
@@ -115,8 +126,8 @@ class Push:
         if options.timeout is not None:
             pointer.timeout_ms = milliseconds(options.timeout)
         pointer.weight = weight
-        if options.is_async:  # the program may change its arrays, except those of `Client.buffer()`
-            pointer.copy = not leases.are_lent(arrays.memory_of(leaf) for leaf in leaves)
+        if options.is_async:
+            pointer.copy = bool(layout.tables) or _may_change(leaves, on_host)
         names = numbers = None
         if scalars := options.scalars:
             names = [ffi.new("char[]", name.encode()) for name in scalars]
@@ -148,8 +159,11 @@ class Pull:
         job_id: The id of the layout's job.
         targets: The program's array for each leaf, or None for new arrays. A view ignores them.
         spares: Returns memory for new arrays.
-        libraries: The library of each new array. None, or an empty list, means a NumPy array.
+        types: Decides the library and the device of each new array.
         asked: The ids for each table of which only some rows are pulled.
+
+    Attributes:
+        upload: Must run before the program reads the result. None if all sums are on the host.
     """
 
     def __init__(
@@ -159,7 +173,7 @@ class Pull:
         layout: Layout,
         targets: list[Any] | None,
         spares: SparesGetter,
-        libraries: list[str | None],
+        types: SumTypes,
         asked: Mapping[int, rows.Ids] | None,
         options: PullOptions,
     ):
@@ -168,20 +182,31 @@ class Pull:
         view = options.view
         self.has_into = targets is not None and not view
         self._layout = layout
-        self._libraries = libraries if view or targets is None else []
-        self._sums: list[Any]
+        self.upload: Upload | None = None
+        self._libraries: list[str | None] = []  # None, or an empty list, means no conversion
+        self._devices: Devices = {}
+        on_host = None
+        if targets is None or view:
+            self._libraries = types.libraries_of(layout.ids)
+            self._devices = types.devices_of(layout.ids)
+        else:
+            on_host, self.upload = device_leaves.targets(layout, targets, spares)
+        sums: list[Any]
         borrowed = ids = None
         if asked:
-            self._sums, self._entries, ids, borrowed = row_entries.gradients(
-                layout, asked, targets, spares
+            sums, self._entries, ids, borrowed = row_entries.gradients(
+                layout, asked, on_host, spares
             )
         elif view:
-            self._sums, self._entries = [], layout.gradients.copy()
-        elif targets is None:
-            self._sums, self._entries = layout.new_sums(spares)
+            sums, self._entries = [], layout.gradients.copy()
+        elif on_host is None:
+            sums, self._entries = layout.new_sums(spares)
         else:
-            self._sums = targets
-            self._entries, borrowed = layout.targets(targets)
+            sums = on_host
+            self._entries, borrowed = layout.targets(on_host)
+        self._sums = sums if targets is None else targets
+        if self._devices and not view:  # a full device then fails the call before it has an effect
+            self._move_to_devices()
         new_arguments, job = _common_fields("gf_pull_args", place, job_id)
         pointer = new_arguments()
         if options.round is None:
@@ -194,15 +219,25 @@ class Pull:
             pointer.timeout_ms = milliseconds(options.timeout)
         if ids is not None:
             pointer.rows, pointer.n_rows = ids, len(ids)
-        kept = place, job, self._entries, self._sums, ids, borrowed
+        kept = place, job, self._entries, sums, ids, borrowed
         self.arguments = Struct.around(pointer, kept)
+
+    def _move_to_devices(self) -> None:
+        self._sums, self.upload = device_leaves.new_sums(self._layout, self._sums, self._devices)
+        self._libraries = [
+            None if place in self._devices else library
+            for place, library in enumerate(self._libraries)
+        ]
 
     def result(self, result: CData, guard: Guard) -> PullResult:
         """Makes trees from a gf_pull_result, and takes its view."""
-        entries, sums = self._entries, self._sums
+        entries = self._entries
         if self.arguments.pointer.view:
             owner = Owned(guard, ffi.new("gf_view **", result.view), lib.gf_view_free)
-            sums = self._layout.views(owner, entries)
+            self._sums = self._layout.views(owner, entries)
+            if self._devices:
+                self._move_to_devices()
+        sums = self._sums
         if self._libraries:
             sums = self._layout.convert(sums, self._libraries)
         counts = memoryview(ffi.buffer(entries)).cast("I")
@@ -214,6 +249,13 @@ class Pull:
             self._layout.structure,
             None if result.is_version else all_counts,
         )
+
+    def final_result(self, result: CData, guard: Guard) -> PullResult:
+        """Like `result()`, for a blocking call: returns when the sums are on their devices."""
+        pulled = self.result(result, guard)
+        if self.upload is not None:
+            self.upload.run()
+        return pulled
 
     def result_of(self, handle: CData, guard: Guard) -> PullResult:
         """Like `result()`, for a complete gf_op."""

@@ -7,9 +7,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradfold import errors
-from gradfold._arrays import leaves, trees
+from gradfold._arrays import devices, leaves, trees
 from gradfold._arrays.dtypes import DTYPES, NUMPY, dtype_of_leaf, with_dtype_of_node
-from gradfold._arrays.leaves import LeafType
 from gradfold._arrays.trees import Tree
 from gradfold._client import keys, tied_weights
 from gradfold._client.ffi import CODES, CData, ffi
@@ -51,6 +50,7 @@ class InitialWeights:
 
     Attributes:
         libraries: After `tensors()`, the library in which a pull returns each node.
+        devices: Likewise, for the nodes that do not come back on the host.
 
     Raises:
         InvalidArgument: Some arrays are not floats, or share their memory.
@@ -60,11 +60,11 @@ class InitialWeights:
         self._what = f"cannot create job {job!r}"
         self._leaves, structure = keys.flatten_tensors(trees.as_container(tree, "initial"))
         self._keys = keys.keys_of(structure)
-        self._arrays: list[tuple[NDArray[Any], LeafType]] = []
         for key, leaf in zip(self._keys, self._leaves):
             leaves.refuse_masked(leaf, self._what)
             leaves.refuse_freed(leaf, f"{self._what}: {key!r}")
-            self._arrays.append(leaves.any_to_numpy(leaves.dense(leaf)))
+        on_host = devices.to_host([leaves.dense(leaf) for leaf in self._leaves])
+        self._arrays = [leaves.any_to_numpy(leaf) for leaf in on_host]
         integers = [
             str(key)
             for key, (array, leaf_type) in zip(self._keys, self._arrays)
@@ -73,6 +73,7 @@ class InitialWeights:
         _refuse_integers(self._what, integers)
         tied_weights.refuse(self._what, self._keys, self._leaves)
         self.libraries: dict[int, str] = {}
+        self.devices: devices.Devices = {}
         self._required: list[int] = []  # the nodes for which `initial` must have values
 
     def check_arrays_of_nodes(self, nodes: Sequence[Node], given: Sequence[Any]) -> None:
@@ -113,8 +114,13 @@ class InitialWeights:
                 "whatever the arrays of `nodes` contain. Add the values to `initial`, or zeros if "
                 "you mean that. If a weight is tied to another one, leave it out of the nodes"
             )
-        # The nodes that begin at zero come back like the others.
-        frameworks = [name for name in self.libraries.values() if name in ("torch", "jax", "mlx")]
-        if frameworks:
-            self.libraries = dict.fromkeys(range(len(nodes)), frameworks[0]) | self.libraries
+        for place, device in devices.devices_of(self._leaves).items():
+            self.devices[ids[self._keys[place]]] = device
+        # The nodes that begin at zero come back like the first array of a framework.
+        models = [i for i, name in self.libraries.items() if name in ("torch", "jax", "mlx")]
+        for node_id in range(len(nodes)):
+            if models and node_id not in self.libraries:
+                self.libraries[node_id] = self.libraries[models[0]]
+                if models[0] in self.devices:
+                    self.devices[node_id] = self.devices[models[0]]
         return entries, owners

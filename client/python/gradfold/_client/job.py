@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from gradfold import errors
-from gradfold._arrays import leaves, trees
+from gradfold._arrays import devices, leaves, trees
 from gradfold._arrays.dtypes import dtype_name, dtype_of_leaf
 from gradfold._arrays.trees import Structure, Tree
 from gradfold._client.arrays import JobAndPart, unsigned
@@ -59,6 +59,7 @@ class Node:
     rows: int = 0
     # The `LeafType.library` of the array or the bfloat16 that the node was made from
     _library: str | None = field(default=None, init=False, compare=False, repr=False)
+    _device: Any = field(default=None, init=False, compare=False, repr=False)  # None: the host
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "shape", tuple(int(n) for n in self.shape))
@@ -209,9 +210,10 @@ def _node_like(name: str, leaf: Any) -> Node:
     if isinstance(leaf, Quantized) or is_description:
         return Node(name, leaf.shape, leaf.dtype)
     leaves.refuse_sparse(leaf, f"node {name!r}")
-    array, leaf_type = leaves.any_to_numpy(leaves.readable_like(leaf))
+    array, leaf_type = leaves.any_to_numpy(devices.readable_like(leaf))
     node = Node(name, array.shape, dtype_of_leaf(array.dtype, leaf_type, f"node {name!r}"))
     object.__setattr__(node, "_library", leaf_type.library)
+    object.__setattr__(node, "_device", devices.devices_of([leaf]).get(0))
     return node
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, cast
 
 from gradfold import errors
+from gradfold._arrays.devices import Upload
 from gradfold._client.ffi import CData, Struct, ffi, lib
 from gradfold._client.guard import Guard
 
@@ -77,6 +78,15 @@ class Submission[Result]:
         """True if the server has not accepted the push of a complete gf_op that is not freed."""
         handles, results = _handles_before_freed([self]), [ffi.new("gf_push_result *")]
         return not all(map(lib.gf_op_push_result, handles, results))
+
+    @property
+    def has_pulled(self) -> bool:
+        """True if the pull has written all its sums. Reads no failure of the gf_op."""
+        with self.guard.lock:
+            handles, results = _handles_before_freed([self]), [ffi.new("gf_pull_result *")]
+            if any(map(lib.gf_op_pull_result, handles, results)):
+                return True
+            return self.is_collected and self.failure is None
 
     def _read_failure(self) -> errors.Error | None:
         """Returns the failure of the gf_op, which must be complete."""
@@ -148,18 +158,30 @@ class Operation[Result]:
     The operation borrows the arrays of `into`, and pushed arrays of `Client.buffer()`: leave them
     alone until it is complete. Any thread may wait for it.
 
+    Sums for a GPU are copied to it by the first call that finds the operation complete: `wait()`,
+    `done`, `cancel()` or `wait_any()`. Any stream can then read them.
+
     A push continues if the program drops its operation, and a later call of the client raises its
     failure. Any other operation that is dropped before it is complete is cancelled.
     """
 
-    def __init__(self, submission: Submission[Result]):
+    def __init__(self, submission: Submission[Result], upload: Upload | None):
         self._submission = submission
+        self._upload = upload
+
+    def _deliver(self) -> None:
+        """Brings the sums of a complete operation to their devices, without the guard's lock."""
+        if self._upload is not None and self._submission.has_pulled:
+            self._upload.run()
 
     @property
     def done(self) -> bool:
-        """True if the operation is complete or has failed. Does not wait."""
+        """True if the operation is complete or has failed. Does not wait for the server."""
         self._submission.guard.check_fork()
-        return self._submission.done
+        if not self._submission.done:
+            return False
+        self._deliver()
+        return True
 
     def wait(self, timeout: float | None = None) -> Result:
         """Waits until the operation is complete. May be called repeatedly.
@@ -200,6 +222,7 @@ class Operation[Result]:
                     "handler has interrupted a wait for it. close() ends all waits"
                 )
             submission.hand_over()
+        self._deliver()
 
     def __del__(self) -> None:
         if on_dropped := self._submission.on_dropped:
@@ -233,10 +256,11 @@ def wait_any[Result](
         submissions = list(map(_submission_of, first))
         guard = _guard_of_all(submissions)
         place = _first_complete(guard, submissions)
+        if place is None and len(first) < count:
+            place = _wait_for_first(guard, submissions, timeout)
         if place is not None:
+            first[place]._deliver()
             return first[place]
-        if len(first) < count:
-            return first[_wait_for_first(guard, submissions, timeout)]
         count *= _FIRST_OPERATIONS
 
 

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradfold import errors
-from gradfold._arrays import leaves, trees
+from gradfold._arrays import devices, leaves, trees
 from gradfold._arrays.dtypes import NUMPY
 from gradfold._arrays.leaves import LeafType
 from gradfold._arrays.trees import Path, Tree
@@ -69,16 +69,22 @@ def _of_sparse(tensor: Any, table: Node, what: str) -> Rows:
     return Rows(indices[0], whole_rows)
 
 
-def pushed(leaf: Any, table: Node) -> tuple[Ids, NDArray[Any], LeafType | None]:
+def as_rows(leaf: Any, table: Node) -> Rows:
+    """Takes the leaf that a push has for a table."""
+    if isinstance(leaf, Rows):
+        return leaf
+    what = f"cannot push to the table {table.name!r}"
+    if not leaves.is_sparse(leaf):
+        raise errors.ShapeMismatch(
+            f"{what}: a table takes gradfold.Rows(ids, values), or a sparse tensor such as the "
+            "gradient of nn.Embedding(..., sparse=True)"
+        )
+    return _of_sparse(leaf, table, what)
+
+
+def pushed(leaf: Rows, table: Node) -> tuple[Ids, NDArray[Any], LeafType | None]:
     """Returns n ids, their n rows, and the type of the rows unless they were Python's numbers."""
     what = f"cannot push to the table {table.name!r}"
-    if not isinstance(leaf, Rows):
-        if not leaves.is_sparse(leaf):
-            raise errors.ShapeMismatch(
-                f"{what}: a table takes gradfold.Rows(ids, values), or a sparse tensor such as the "
-                "gradient of nn.Embedding(..., sparse=True)"
-            )
-        leaf = _of_sparse(leaf, table, what)
     ids = _checked_ids(leaf.ids, what)
     flat_shape = (ids.size, *table.shape[1:])
     leaf_type = None
@@ -121,7 +127,9 @@ def asked(job: Job, rows: Tree) -> dict[int, Ids]:
     if trees.open_container(rows) is None:
         raise TypeError(f"rows must be a dict such as {{'table': ids}}, not {type(rows).__name__}")
     ids_of_node = {}
-    for node_id, ids in _named_nodes(job, rows, ()):
+    named = list(_named_nodes(job, rows, ()))
+    on_host = devices.to_host([ids for _, ids in named])
+    for (node_id, _), ids in zip(named, on_host):
         node = job.node(node_id)
         what = f"cannot pull rows of node {node.name or node_id!r}"
         if not node.rows:

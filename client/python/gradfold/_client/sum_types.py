@@ -1,4 +1,4 @@
-"""Gives the sum of each node the type of the array that the client has last pushed to that node.
+"""Gives the sum of each node the type and the device of the array that was last pushed to it.
 
 Before the first push, the array or the bfloat16 that `create_job()` got decides. Without either,
 a sum is a NumPy array.
@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradfold._arrays import leaves
+from gradfold._arrays.devices import Devices
 from gradfold._arrays.dtypes import DTYPES, QUANTIZED
 from gradfold._arrays.leaves import LeafType
 from gradfold._client.job import Node
@@ -39,10 +40,17 @@ class SumTypes:
     def __init__(self) -> None:
         self._pushed: dict[int, str] = {}
         self._converted: dict[int, str] = {}  # is empty for a program with NumPy alone
+        self._devices: Devices = {}  # is empty for a program without a device
         self._latest: Libraries = {}
 
-    def update(self, libraries: Libraries, nodes: Sequence[Node]) -> None:
-        """Takes the libraries of a push or of `create_job()`, and all nodes of the part."""
+    def update(self, libraries: Libraries, devices: Devices, nodes: Sequence[Node]) -> None:
+        """Takes the libraries and devices of a push or of `create_job()`, and the part's nodes."""
+        if devices or self._devices:
+            for node_id in libraries:
+                if node_id in devices and nodes[node_id].dtype not in QUANTIZED:
+                    self._devices[node_id] = devices[node_id]
+                else:
+                    self._devices.pop(node_id, None)
         # Each round usually pushes the same types.
         if libraries is self._latest or libraries.items() <= self._pushed.items():
             self._latest = libraries
@@ -66,6 +74,13 @@ class SumTypes:
         """Returns the library to which each sum is converted, or [] if no sum is converted."""
         return [self._converted.get(node_id) for node_id in ids] if self._converted else []
 
+    def devices_of(self, ids: Sequence[int]) -> Devices:
+        """Returns the devices of the sums that do not stay on the host, by their places."""
+        if not self._devices:
+            return {}
+        devices = [self._devices.get(node_id) for node_id in ids]
+        return {place: device for place, device in enumerate(devices) if device is not None}
+
 
 class Converter:
     """Gives the sums of some nodes the types of their libraries."""
@@ -84,7 +99,7 @@ class Converter:
         for (library, dtype), places in self._places.items():
             alike = [sums[place] for place in places]
             if library == "torch":
-                alike = _to_torch(alike, dtype)
+                alike = [to_torch(array, dtype) for array in alike]
             elif library in _JAX and self._is_repeated and len(places) >= _JAX_BATCH_MIN:
                 alike = _to_jax(alike, self._nodes[places[0]], library)
             else:
@@ -113,14 +128,14 @@ def _to_jax(sums: list[NDArray[Any]], node: Node, library: str) -> list[Any]:
     return converted
 
 
-def _to_torch(sums: list[NDArray[Any]], dtype: str) -> list[Any]:
-    """Takes sums that are either all writable or all read-only."""
-    if not sums[0].flags.writeable:  # PyTorch has no read-only tensors
-        sums = [array.copy() for array in sums]
+def to_torch(array: NDArray[Any], dtype: str) -> Any:
+    """The tensor shares the memory of the sum, unless that is read-only."""
     torch = sys.modules["torch"]
+    if not array.flags.writeable:  # PyTorch has no read-only tensors
+        array = array.copy()
     if dtype == "bf16":
-        return [torch.from_numpy(array.view(np.int16)).view(torch.bfloat16) for array in sums]
-    return [torch.from_numpy(array) for array in sums]
+        return torch.from_numpy(array.view(np.int16)).view(torch.bfloat16)
+    return torch.from_numpy(array)
 
 
 def _convert(array: NDArray[Any], node: Node, library: str) -> Any:

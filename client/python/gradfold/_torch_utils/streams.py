@@ -195,6 +195,24 @@ class Staging:
             else:
                 part.copy_(pinned.copy_(values), non_blocking=True)
 
+    def copy_together(self, pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
+        """Like copy() for each target and source, with one copy between the device and the host.
+
+        The pairs have one direction, device and dtype, and fit a buffer. Targets are contiguous.
+        """
+        targets = [target.view(-1) for target, _ in pairs]
+        sources = [source.reshape(-1) for _, source in pairs]
+        sizes = [source.numel() for source in sources]
+        is_download = targets[0].is_cpu
+        like = sources[0] if is_download else targets[0]
+        pinned = self._reserve(sum(sizes) * like.element_size(), like.device).view(like.dtype)
+        if is_download:
+            _start_download(pinned, torch.cat(sources))
+            self._arriving += zip(targets, torch.split(pinned, sizes))
+        else:
+            joined = torch.cat(sources, out=pinned).to(like.device, non_blocking=True)
+            torch.split_with_sizes_copy(joined, sizes, out=targets)
+
     def _reserve(self, size_bytes: int, device: torch.device) -> torch.Tensor:
         if self._buffer is None:
             self._buffer = take_buffer()
