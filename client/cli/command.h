@@ -36,11 +36,6 @@ enum exit_status command_connect(const struct command_line *line, gf_client **cl
 /* Is the job an elastic one? */
 bool has_checkpoint_part(gf_client *client, const gf_job *job);
 
-/* Is the command about the servers of `gradfold worker` on this machine? It is if it has no address,
- * and no other server has the default port. */
-bool command_means_own_servers(const struct command_line *line,
-                               const struct running_servers *running);
-
 /* Rows that several commands have. */
 #define OPTION_SERVER                                                                \
     {                                                                                \

@@ -53,26 +53,6 @@ static enum exit_status connect_to(const char *address, const char *job,
     return print_call(code, &error, NULL, "connect to", address);
 }
 
-static bool has_default_server(const struct command_line *line)
-{
-    const struct command_option *option = line->options;
-    while (strcmp(option->name, "server") != 0)
-        option++;
-    return command_line_text(line, "server") == option->default_text;
-}
-
-bool command_means_own_servers(const struct command_line *line,
-                               const struct running_servers *running)
-{
-    const char *address = command_line_text(line, "server");
-    if (!has_default_server(line))
-        return false;
-    /* A server on the default port comes first, unless `gradfold worker` runs it. */
-    if (running_server_at(running, address) != NULL)
-        return true;
-    return !port_is_open(address);
-}
-
 /* Returns false if the command is not about a job of `gradfold worker` on this machine. */
 static bool find_job_directory(const struct command_line *line, const char *job,
                                struct job_directory *directory)

@@ -9,6 +9,8 @@
 #include <stdbool.h>
 #include <stddef.h>
 
+#include "base/command_line.h"
+
 enum {
     RUNNING_SERVERS_MAX = 16,
     RUNNING_ADDRESSES_MAX = 8,
@@ -64,3 +66,8 @@ bool address_is_local(const char *address);
 
 /* Does any program listen on 127.0.0.1, at the port of this address? */
 bool port_is_open(const char *address);
+
+/* Is the command about the servers of `gradfold worker` on this machine? It is if it has no address,
+ * and no other server has the default port. */
+bool command_means_own_servers(const struct command_line *line,
+                               const struct running_servers *running);

@@ -45,19 +45,43 @@ struct step {
     double stamp_sum[STAMP_NUMBERS];
 };
 
+enum side_state {
+    SIDE_ABSENT, /* the operation has no such side */
+    SIDE_RUNNING,
+    SIDE_ENDED
+};
+
 /* The push or the pull of an operation. */
 struct side {
-    bool exists;
-    bool has_ended; /* or does not exist */
+    enum side_state state;
     unsigned in_flight;
     uint64_t deadline_ms;
     gf_error outcome; /* before the end: the first error that lets the side go on */
 };
 
+/* The final push to a share.
+ *
+ *     DUE ──► SENT ──► OVERTOOK ──► SENT_AGAIN */
+enum final_stage {
+    FINAL_DUE,
+    FINAL_SENT,     /* it is in flight, or has ended */
+    FINAL_OVERTOOK, /* it has overtaken a piece, and waits for the answers to all pieces */
+    FINAL_SENT_AGAIN
+};
+
 struct share_progress {
-    uint32_t answered;   /* pieces */
-    bool has_final;      /* it is in flight, or has ended */
-    bool is_final_early; /* it has overtaken a piece, and waits for all answers now */
+    uint32_t answered; /* pieces */
+    enum final_stage final;
+};
+
+/* What the pull has asked the shares for.
+ *
+ *     NOT_SENT ──► AWAITS_ROUND ──► AWAITS_SUMS, or WITH_PIECES from the start */
+enum pull_stage {
+    PULL_NOT_SENT,
+    PULL_AWAITS_ROUND, /* which round GF_NEWEST_ROUND means */
+    PULL_AWAITS_SUMS,
+    PULL_WITH_PIECES /* the pulls go out among the pieces of the push */
 };
 
 struct spread_op {
@@ -86,17 +110,21 @@ struct spread_op {
     struct spread_pull pull;
     struct own_round own; /* the handle's last push when the operation began */
     bool has_conflict;    /* the program had seen GF_CONFLICT in that round */
-    bool overlaps;        /* the pulls go out among the pieces */
-    bool has_asked_newest;
-    bool has_asked_sums;
+    enum pull_stage pull_stage;
     bool has_written; /* a slice has begun to arrive in the caller's memory */
 };
 
 static struct side *side_of(struct spread_op *op, enum role role)
 {
-    const bool is_of_push = role == ROLE_PIECE || role == ROLE_FINAL ||
-                            (op->pushing.exists && (role == ROLE_BEGUN || role == ROLE_BEFORE));
+    const bool is_of_push =
+        role == ROLE_PIECE || role == ROLE_FINAL ||
+        (op->pushing.state != SIDE_ABSENT && (role == ROLE_BEGUN || role == ROLE_BEFORE));
     return is_of_push ? &op->pushing : &op->pulling;
+}
+
+static bool both_sides_are_over(const struct spread_op *op)
+{
+    return op->pushing.state != SIDE_RUNNING && op->pulling.state != SIDE_RUNNING;
 }
 
 static struct own_round own_round_of(const struct spread_op *op)
@@ -109,18 +137,18 @@ static struct own_round own_round_of(const struct spread_op *op)
 /* The steps of the side are cancelled afterwards. Later outcomes are ignored. */
 static void end_pull(struct spread_op *op, const gf_error *outcome)
 {
-    if (op->pulling.has_ended)
+    if (op->pulling.state != SIDE_RUNNING)
         return;
-    op->pulling.has_ended = true;
+    op->pulling.state = SIDE_ENDED;
     op->pulling.outcome = *outcome;
 }
 
 static void end_push(struct spread_op *op, const gf_error *outcome)
 {
     gf_client *client = op->base->client;
-    if (op->pushing.has_ended)
+    if (op->pushing.state != SIDE_RUNNING)
         return;
-    op->pushing.has_ended = true;
+    op->pushing.state = SIDE_ENDED;
     op->pushing.outcome = *outcome;
     list_remove(&op->entry);
     own_rounds_note_ended(&op->job->own, own_round_of(op), outcome->code);
@@ -143,15 +171,16 @@ static void fail_side(struct spread_op *op, const struct side *side, const gf_er
 static void cancel_ended_sides(struct spread_op *op)
 {
     bool has_cancelled = false;
-    if ((!op->pushing.has_ended || op->pushing.in_flight == 0) &&
-        (!op->pulling.has_ended || op->pulling.in_flight == 0))
+    if ((op->pushing.state == SIDE_RUNNING || op->pushing.in_flight == 0) &&
+        (op->pulling.state == SIDE_RUNNING || op->pulling.in_flight == 0))
         return;
     list_each (entry, &op->steps) {
         const struct step *step = list_entry(entry, struct step, entry);
         const struct side *side = side_of(op, step->role);
-        has_cancelled |= side->has_ended;
-        if (side->has_ended)
-            request_done(step->request, &side->outcome);
+        if (side->state == SIDE_RUNNING)
+            continue;
+        has_cancelled = true;
+        request_done(step->request, &side->outcome);
     }
     link_each (link, op->base->client)
         if (has_cancelled)
@@ -166,7 +195,7 @@ static void step_ended(struct request *request);
 static struct step *step_new(struct spread_op *op, enum role role, uint32_t index)
 {
     struct side *side = side_of(op, role);
-    struct step *step = side->has_ended ? NULL : calloc(1, sizeof *step);
+    struct step *step = side->state != SIDE_RUNNING ? NULL : calloc(1, sizeof *step);
     gf_error error;
     if (step != NULL) {
         *step = (struct step){.op = op, .role = role, .index = index};
@@ -247,7 +276,7 @@ static void submit_final(struct spread_op *op, uint32_t share)
     gf_error error;
     if (step == NULL)
         return;
-    op->shares[share].has_final = true;
+    op->shares[share].final = op->shares[share].final == FINAL_DUE ? FINAL_SENT : FINAL_SENT_AGAIN;
     spread_push_final(&op->push, op->base->client, op->job, share, &step->request, &error);
     step_submit(step, &error);
 }
@@ -257,7 +286,7 @@ static void submit_piece(struct spread_op *op, uint32_t piece)
 {
     const struct spread_layout *layout = &op->job->layout;
     const uint32_t share = piece % layout->n_shares, wave = piece / layout->n_shares;
-    const bool pulls = op->overlaps && op->pushing.outcome.code == GF_OK;
+    const bool pulls = op->pull_stage == PULL_WITH_PIECES && op->pushing.outcome.code == GF_OK;
     struct step *step = step_new(op, ROLE_PIECE, piece);
     if (step == NULL)
         return;
@@ -275,31 +304,30 @@ static void submit_piece(struct spread_op *op, uint32_t piece)
 /* -- What comes next --------------------------------------------------------------------------- */
 
 /* On one server, the order of a connection lets a call follow the pushes of earlier rounds. */
-static bool has_round_begun(struct spread_op *op)
+static void ask_whether_round_has_begun(struct spread_op *op)
 {
     struct spread_job *job = op->job;
-    const uint64_t round = op->pushing.exists                  ? op->push.round
+    const uint64_t round = op->pushing.state != SIDE_ABSENT    ? op->push.round
                            : op->pull.round != GF_NEWEST_ROUND ? op->pull.round
                                                                : op->own.round;
     uint64_t earliest = round;
-    if (op->n_questions > 0)
-        return false;
     job->open_round = MAX(job->open_round, op->will_be_open);
-    if (round <= job->open_round || op->has_asked_newest || op->has_asked_sums)
-        return true;
+    if (round <= job->open_round || op->pull_stage == PULL_AWAITS_ROUND ||
+        op->pull_stage == PULL_AWAITS_SUMS)
+        return;
     list_each (entry, &job->pushes) {
         const uint64_t other = list_entry(entry, struct spread_op, entry)->push.round;
         if (other >= job->open_round)
             earliest = MIN(earliest, other);
     }
-    if (earliest == round && !op->pushing.exists)
-        return true;
+    if (earliest == round && op->pushing.state == SIDE_ABSENT)
+        return;
     if (earliest == round)
         ask_all_shares(op, ROLE_BEGUN, round, true);
     else
-        ask_all_shares(op, ROLE_BEFORE, earliest, !op->pushing.exists && op->pull.no_wait);
+        ask_all_shares(op, ROLE_BEFORE, earliest,
+                       op->pushing.state == SIDE_ABSENT && op->pull.no_wait);
     op->will_be_open = earliest == round ? round : earliest + 1;
-    return false;
 }
 
 static uint32_t window_of(struct spread_op *op)
@@ -323,7 +351,8 @@ static void advance_push(struct spread_op *op)
     while (op->n_sent < MIN(layout->n_pieces, op->n_answered + window))
         submit_piece(op, op->n_sent++);
     for (uint32_t share = 0; share < layout->n_shares; share++)
-        if (!op->shares[share].has_final && op->shares[share].answered == layout->n_waves)
+        if (op->shares[share].final == FINAL_OVERTOOK &&
+            op->shares[share].answered == layout->n_waves)
             submit_final(op, share);
     if (op->pushing.in_flight == 0)
         end_push(op, &op->pushing.outcome);
@@ -357,15 +386,15 @@ static void advance_pull(struct spread_op *op)
 {
     if (op->pulling.in_flight > 0)
         return;
-    if (op->overlaps || op->has_asked_sums) {
+    if (op->pull_stage == PULL_WITH_PIECES || op->pull_stage == PULL_AWAITS_SUMS) {
         judge_sums(op);
     } else if (op->pull.round == GF_NEWEST_ROUND) {
-        op->has_asked_newest = true;
+        op->pull_stage = PULL_AWAITS_ROUND;
         ask_all_shares(op, ROLE_NEWEST, GF_NEWEST_ROUND, op->pull.no_wait);
     } else {
-        if (op->has_asked_newest)
+        if (op->pull_stage == PULL_AWAITS_ROUND)
             op->job->open_round = MAX(op->job->open_round, op->pull.round + 1);
-        op->has_asked_sums = true;
+        op->pull_stage = PULL_AWAITS_SUMS;
         ask_for_sums(op);
     }
 }
@@ -383,12 +412,15 @@ static void advance_sides(struct spread_op *op)
         report(&closed, GF_CLIENT_CANCELLED, "the handle was closed");
         fail_both(op, &closed);
     }
-    if ((!op->pushing.has_ended || !op->pulling.has_ended) && has_round_begun(op)) {
-        if (!op->pushing.has_ended)
-            advance_push(op);
-        if (op->pushing.has_ended && !op->pulling.has_ended)
-            advance_pull(op);
-    }
+    if (both_sides_are_over(op) || op->n_questions > 0)
+        return;
+    ask_whether_round_has_begun(op);
+    if (op->n_questions > 0)
+        return;
+    if (op->pushing.state == SIDE_RUNNING)
+        advance_push(op);
+    if (op->pushing.state != SIDE_RUNNING && op->pulling.state == SIDE_RUNNING)
+        advance_pull(op);
 }
 
 /* Cancelling one side also delivers the outcomes that wait for the other side, which can let that
@@ -405,7 +437,7 @@ static void advance(struct spread_op *op)
         cancel_ended_sides(op);
     }
     op->is_advancing = false;
-    if (op->pushing.has_ended && op->pulling.has_ended)
+    if (both_sides_are_over(op))
         op_complete(op->base);
 }
 
@@ -444,9 +476,8 @@ static bool take_piece(struct spread_op *op, const struct step *step, const gf_e
 static bool take_final(struct spread_op *op, const struct step *step, const gf_error *outcome)
 {
     struct share_progress *share = &op->shares[step->index];
-    if (outcome->code == GF_INVALID_ARGUMENT && !share->is_final_early) {
-        share->is_final_early = true;
-        share->has_final = false;
+    if (outcome->code == GF_INVALID_ARGUMENT && share->final == FINAL_SENT) {
+        share->final = FINAL_OVERTOOK;
         return true;
     }
     return outcome->code == GF_OK || outcome->code == GF_CONFLICT ||
@@ -508,7 +539,7 @@ static void step_ended(struct request *request)
     side->in_flight--;
     if (step->role == ROLE_SLICES && op->pull.view == NULL)
         op->has_written |= pull_has_written(request);
-    if (!side->has_ended && !take_answer(op, step, &request->outcome))
+    if (side->state == SIDE_RUNNING && !take_answer(op, step, &request->outcome))
         fail_side(op, side, &request->outcome);
     op->n_questions -= step->role == ROLE_BEGUN || step->role == ROLE_BEFORE;
     request_free(request);
@@ -522,7 +553,7 @@ static void spread_op_start(gf_op *base)
 {
     struct spread_op *op = base->planned;
     struct spread_job *job = op->job;
-    if (op->pushing.exists) {
+    if (op->pushing.state != SIDE_ABSENT) {
         base->client->pushes_in_flight++;
         list_append(&job->pushes, &op->entry);
         job->own.submitted = own_round_of(op);
@@ -568,8 +599,7 @@ static const struct op_plan spread_plan = {.start = spread_op_start,
 static gf_code side_begin(struct spread_op *op, struct side *side, uint64_t job_id,
                           uint32_t timeout_ms, gf_error *error)
 {
-    side->exists = true;
-    side->has_ended = false;
+    side->state = SIDE_RUNNING;
     side->deadline_ms = clock_after(op->begun_ms, client_timeout_ms(op->base->client, timeout_ms));
     if (job_id == 0 || job_id == op->job->ids[0])
         return GF_OK;
@@ -596,8 +626,8 @@ gf_code spread_op_init(gf_op *base, struct spread_job *job, const gf_push_args *
     op->job = job;
     op->answered_ms = answered_ms;
     op->begun_ms = clock_now_ms();
-    op->pushing.has_ended = op->pulling.has_ended = true;
-    op->overlaps = push != NULL && pull != NULL && push->round == pull->round && !pull->no_wait;
+    if (push != NULL && pull != NULL && push->round == pull->round && !pull->no_wait)
+        op->pull_stage = PULL_WITH_PIECES;
     list_init(&op->steps);
     gf_code code = GF_OK;
     if (push != NULL)
@@ -639,7 +669,7 @@ gf_code spread_op_await_pushes(gf_client *client, const struct spread_job *job, 
 bool spread_op_push_result(const gf_op *base, gf_push_result *result)
 {
     const struct spread_op *op = base->planned;
-    if (!op->pushing.exists || op->pushing.outcome.code != GF_OK)
+    if (op->pushing.state == SIDE_ABSENT || op->pushing.outcome.code != GF_OK)
         return false;
     *result = (gf_push_result){.verdict = op->has_new_piece ? GF_ACCEPTED : GF_DUPLICATE,
                                .ignored = op->push.ignored,
@@ -650,7 +680,7 @@ bool spread_op_push_result(const gf_op *base, gf_push_result *result)
 bool spread_op_pull_result(gf_op *base, gf_pull_result *result)
 {
     struct spread_op *op = base->planned;
-    if (!op->pulling.exists || op->pulling.outcome.code != GF_OK)
+    if (op->pulling.state == SIDE_ABSENT || op->pulling.outcome.code != GF_OK)
         return false;
     *result =
         (gf_pull_result){.round = op->pull.round, .state = GF_ROUND_CLOSED, .view = op->pull.view};

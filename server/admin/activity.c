@@ -50,7 +50,7 @@ bool pusher_is_lost(const struct part *part, const struct pusher *pusher, uint64
 {
     const struct seat *seat = seat_of(part, pusher->worker);
     const uint64_t silence_ms = age_at(now_ms, pusher->heard_ms);
-    if (seat == NULL || seat->part == NULL || seat->has_left || part->job->ended_ms != 0)
+    if (seat == NULL || seat->part == NULL || seat->state == SEAT_LEFT || part->job->ended_ms != 0)
         return false;
     if (seat->peer == NULL)
         return silence_ms > WAIT_MS;

@@ -267,7 +267,7 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
                                 : event->kind == EVENT_STORED ? event->copy->round->batch
                                                               : NULL;
     uint64_t bytes = RECORD_OWN_BYTES;
-    if (event->kind == EVENT_BODY_COMPLETE && !event->peer->intake.push->repeats) {
+    if (event->kind == EVENT_BODY_COMPLETE && event->peer->intake.push->kind != PUSH_REPEAT) {
         part = event->peer->intake.push->part;
         bytes = record_room_of_push(event->peer->intake.push);
     } else if (batch != NULL && batch->purpose == BATCH_IN_PLACE) { /* pushes without a body */

@@ -128,7 +128,7 @@ void expect_before(struct sim *sim, struct request *r, const struct event *event
     if (event->kind <= EVENT_CLOSE_ROUND)
         before_request(sim, r);
     if (event->kind == EVENT_BODY_COMPLETE && !r->replied &&
-        !event->peer->intake.push->is_unstored) {
+        event->peer->intake.push->hold != HOLD_UNSTORED) {
         if (r->message->offer.any_round && r->same == NULL)
             r->round = model_push_round(r->admitted, r->message);
         struct verdict_model v = r->same != NULL ? model_compare(r->same, r->message)

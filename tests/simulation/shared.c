@@ -128,7 +128,8 @@ struct verdict_model shared_verdict(const struct request *r, struct verdict_mode
     const struct message *m = r->message;
     bool checked = m->offer.has_checksum;
     bool whole = (v.code == CODE_OK && !(v.repeated && checked)) || v.code == CODE_NON_FINITE;
-    if (r->sharing == NULL || !whole || (push->repeats && push->body_bytes > REPEATED_BYTES))
+    if (r->sharing == NULL || !whole ||
+        (push->kind == PUSH_REPEAT && push->body_bytes > REPEATED_BYTES))
         return v;
     for (size_t i = 0; i < m->offer.n_contributions; i++) {
         uint64_t bytes = message_bytes(m, i);

@@ -170,7 +170,7 @@ static bool settle_body(struct sim *sim, struct wire *w)
     bool whole = state == INTAKE_GRANTED && room == 0;
     if (!whole && state != INTAKE_REFUSED)
         return false;
-    if (!whole || !w->peer->intake.push->is_unstored) /* or else it is granted again */
+    if (!whole || w->peer->intake.push->hold != HOLD_UNSTORED) /* or else it is granted again */
         w->intake = NULL;
     server_submit(sim, &(struct event){.kind = whole ? EVENT_BODY_COMPLETE : EVENT_BODY_DROPPED,
                                        .peer = w->peer,

@@ -120,7 +120,7 @@ void blob_store(struct core *core, struct blob *blob, struct push *push,
 
 bool blob_is_in_memory(const struct blob *blob)
 {
-    return !blob->push->without_body;
+    return blob->push->body_place != BODY_GONE;
 }
 
 bool blob_is_dropped(const struct blob *blob)

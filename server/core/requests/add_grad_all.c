@@ -116,14 +116,14 @@ static bool is_awaited(const struct push *push)
 static void add_grad_all(struct core *core, struct update *update, struct peer *peer,
                          struct round *round, struct push *push, uint64_t now_ms)
 {
-    if (!push->is_lent) { /* the worker may change that memory now */
+    if (push->body_place != BODY_LENT) { /* the worker may change that memory now */
         sources_free(push->sources);
         push->sources = NULL;
     }
     if (push->partial.keeps_mean) /* these pulls would get zeros */
         pull_refuse_all(core, update, round, CODE_NOT_FOUND, MEAN_IS_KEPT);
     const struct idempotency_key *key = round_count_push(round, push);
-    bool staged = push->n_terms > 0 && !push->without_body;
+    bool staged = push->n_terms > 0 && push->body_place != BODY_GONE;
     if (is_recorded(core, round->part)) /* else it would be a waste to fill the record */
         record_add(core, round->part, &peer->intake.record,
                    (struct record){.kind = RECORD_PUSH,
@@ -231,11 +231,11 @@ void push_body_complete(struct core *core, const struct event *event, struct upd
     must(intake->state == INTAKE_GRANTED && intake->check.received == push->body_bytes);
     if (push->part->kind == PART_CHECKPOINT)
         blob_push_complete(core, update, event->peer);
-    else if (push->repeats)
+    else if (push->kind == PUSH_REPEAT)
         answer_repeated(core, update, event->peer);
-    else if (push->is_initial)
+    else if (push->kind == PUSH_INITIAL)
         take_initial_weights(core, update, event->peer);
-    else if (push->is_unstored)
+    else if (push->hold == HOLD_UNSTORED)
         hold_or_store(core, intake);
     else
         commit_push(core, event, update);
@@ -247,13 +247,13 @@ void push_commit_in_place(struct core *core, struct update *update, struct round
     list_each (wait, &round->in_place->pushes) {
         struct peer *peer = list_entry(list_entry(wait, struct intake, wait), struct peer, intake);
         struct push *push = peer->intake.push;
-        push->digest.checksum = push->has_arrived ? body_digest(&peer->intake.check, push)
-                                                  : atomic_load(&push->in_place_hash);
+        push->digest.checksum = push->hold == HOLD_ARRIVED ? body_digest(&peer->intake.check, push)
+                                                           : atomic_load(&push->in_place_hash);
         intake_take(core, peer);
         push->in_place = NULL;
-        if (push->has_arrived)
+        if (push->hold == HOLD_ARRIVED)
             push_free_body(core, push);
-        push->without_body = true;
+        push->body_place = BODY_GONE;
         must(idempotency_keys_find(&round->keys, push->worker, push->sequence) == NULL);
         reply_to_push(peer, push);
         add_grad_all(core, update, peer, round, push, now_ms);

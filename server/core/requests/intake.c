@@ -12,9 +12,10 @@ void intake_grant(struct core *core, struct update *update, struct peer *peer)
 {
     struct intake *intake = &peer->intake;
     core->stats.bodies_receiving++;
-    if (!intake->push->has_arrived)
+    if (intake->push->hold == HOLD_ARRIVED)
+        intake->push->hold = HOLD_NONE;
+    else
         intake->push->part->arriving_bytes += push_cost(intake->push);
-    intake->push->has_arrived = false;
     intake->state = INTAKE_GRANTED;
     intake->action.kind = ACTION_GRANT;
     intake->action.peer = peer;
@@ -25,7 +26,7 @@ void intake_wait_again(struct core *core, struct intake *intake)
 {
     core->stats.bodies_receiving--;
     core->stats.pushes_waiting++;
-    intake->push->has_arrived = true;
+    intake->push->hold = HOLD_ARRIVED;
     intake->state = INTAKE_WAITING;
 }
 
@@ -44,7 +45,7 @@ struct push *intake_take(struct core *core, struct peer *peer)
     } else {
         core->stats.bodies_receiving--;
     }
-    if (!intake_waits(intake) || push->has_arrived)
+    if (!intake_waits(intake) || push->hold == HOLD_ARRIVED)
         push->part->arriving_bytes -= push_cost(push);
     list_remove(&intake->link);
     list_remove(&intake->wait);

@@ -32,10 +32,11 @@ static void interrupted_end(struct core *core, struct interrupted *i)
 static bool can_continue(const struct core *core, const struct intake *intake)
 {
     const struct push *push = intake->push;
-    if (intake->state != INTAKE_GRANTED && !push->has_arrived)
+    if (intake->state != INTAKE_GRANTED && push->hold != HOLD_ARRIVED)
         return false;
     /* A body in shared memory is not sent, and the body of a repeat is not kept. */
-    const bool stages_sent_bytes = push->sources == NULL && !push->repeats && !push->is_initial;
+    const bool stages_sent_bytes =
+        push->sources == NULL && push->kind != PUSH_REPEAT && push->kind != PUSH_INITIAL;
     const bool is_blob = push->part->elastic != NULL;
     return stages_sent_bytes && !is_blob && push->body_bytes >= core->config.continue_bytes_min;
 }

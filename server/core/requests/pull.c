@@ -403,7 +403,7 @@ static bool explain_reuse(struct pull *pull, const struct round *round)
                   "its pushes");
     } else if (round->state == ROUND_OPEN && part->n_absent > 0) {
         uint32_t worker = 0;
-        while (!seat_of(part, worker)->is_absent)
+        while (seat_of(part, worker)->state != SEAT_ABSENT)
             worker++;
         error_set(&why, CODE_OK,
                   "the round has a push of worker %" PRIu32 ", which has vanished and has not "
@@ -566,7 +566,7 @@ static enum code check_wait(const struct event *event, struct pull *pull, const 
 {
     const struct seat *repeating = repeating_seat(pull, round);
     const struct job *job = pull->part->job;
-    if (repeating != NULL && repeating->differs)
+    if (repeating != NULL && repeating->repetition == REPETITION_DIFFERENT)
         return error_set(error, CODE_ALREADY_EXISTS, "cannot pull round 0: " NAME_IN_USE, job->name,
                          RUN_HAS_OTHER_PUSHES, job_advise_new_run(job).text);
     if (event->ask->wait_ms == 0 && explain_reuse(pull, round))

@@ -136,7 +136,7 @@ static enum code make_probe(struct core *core, const struct event *event, struct
         .worker = offer->worker,
         .sequence = offer->sequence,
         .final = offer->final,
-        .is_initial = offer->is_initial,
+        .kind = offer->is_initial ? PUSH_INITIAL : PUSH_NEW,
         .lacks_weight = offer->lacks_weight,
         .promises_goodbye = offer->promises_goodbye,
         .is_paired = offer->is_paired,
@@ -275,7 +275,7 @@ static void fill_terms(struct push *push, const struct push_offer *offer)
         const struct contribution *c = &offer->contributions[i];
         offset += i > 0 ? contribution_bytes(c - 1) : 0;
         const struct node *node = &push->part->tape.nodes[c->node];
-        const bool has_length = node->rows > 0 || push->is_initial;
+        const bool has_length = node->rows > 0 || push->kind == PUSH_INITIAL;
         const bool has_ids = node->rows > 0 && c->dtype == DTYPE_I64;
         if (node->requires_grad && !has_ids)
             *term++ = (struct term){.push = push,
@@ -297,11 +297,12 @@ static enum code begin_intake(struct core *core, struct offer_check *check, stru
     struct intake *intake = &check->event->peer->intake;
     const struct part_rules *rules = &push->part->rules;
     must(intake->state == INTAKE_NONE);
-    push->is_unstored = in_place_may_save_store(core, push);
+    if (in_place_may_save_store(core, push))
+        push->hold = HOLD_UNSTORED;
     intake->check = (struct body_check){
         .reject_non_finite = rules->non_finite == NON_FINITE_REJECT,
-        .unrecorded =
-            rules->durability == DURABILITY_MEMORY || push->is_unstored || push->is_initial,
+        .unrecorded = rules->durability == DURABILITY_MEMORY || push->hold == HOLD_UNSTORED ||
+                      push->kind == PUSH_INITIAL,
         .is_kept_long = rules->holds_weights && push->part->grads_bytes > LOGGED_WEIGHTS_BYTES_MAX};
     if (push->digest.has_checksum) {
         intake->check.xxh3 = XXH3_createState();
@@ -607,7 +608,8 @@ static enum code offer_shared_body(struct core *core, struct offer_check *check)
         return error->code;
     if (reserve_round(core, check) != CODE_OK)
         return error->code;
-    check->probe->is_lent = may_stay_lent(check->probe);
+    if (may_stay_lent(check->probe))
+        check->probe->body_place = BODY_LENT;
     if (begin_any_intake(core, check) != CODE_OK)
         return error->code;
     const struct push_offer *offer = check->event->offer;
@@ -679,7 +681,7 @@ static enum code offer_repeat(struct core *core, struct offer_check *check,
 
     /* The body is only hashed, and answer_repeated() in add_grad_all.c compares the hash. So the
      * push needs no room in the round, which the first push may have filled. */
-    check->probe->repeats = true;
+    check->probe->kind = PUSH_REPEAT;
     check->probe->digest = used->digest;
     check->round = NULL;
     if (check_any_tensors(check) != CODE_OK)

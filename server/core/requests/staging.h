@@ -9,7 +9,8 @@
  * One that has waited in place can have its staging already. So they overtake all that wait. */
 static inline bool needs_no_staging(const struct push *push)
 {
-    return push->repeats || push->has_arrived || (push->body_bytes == 0 && push->n_terms == 0);
+    return push->kind == PUSH_REPEAT || push->hold == HOLD_ARRIVED ||
+           (push->body_bytes == 0 && push->n_terms == 0);
 }
 
 /* Lets the push wait for staging. */

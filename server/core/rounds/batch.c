@@ -277,7 +277,7 @@ static struct terms list_staged(struct batch *batch, uint64_t elements, const st
     uint32_t *places = batch->places + (tensors - batch->tensors);
     for (const struct term *t = slot->first; t != NULL; t = t->next) {
         places[n] = t->push->place;
-        if (t->push->is_lent)
+        if (t->push->body_place == BODY_LENT)
             batch->sources[tensors + n - batch->tensors] =
                 (struct tensor_source){t->push, (uint32_t)(t - t->push->terms)};
         tensors[n++] = term_tensor(t);
@@ -339,7 +339,7 @@ static void add_in_place(struct batch *batch, struct push *push)
         struct fold_item *item = &batch->items[batch->nodes[t->node].item];
         size_t at = (size_t)(item->terms.tensors - batch->tensors) + item->terms.count++;
         batch->tensors[at] = in_place_tensor(push, i);
-        if (!push->has_arrived)
+        if (push->hold != HOLD_ARRIVED)
             batch->sources[at] = (struct tensor_source){push, i};
         item->weight += push->digest.weight;
         batch->places[at] = place;

@@ -28,7 +28,7 @@ unsigned char *body_room(const struct intake *intake, uint64_t *room)
     const struct push *push = intake->push;
     uint64_t at = intake->check.received;
     *room = push->body_bytes - at;
-    if (push->repeats) {
+    if (push->kind == PUSH_REPEAT) {
         at %= REPEATED_BYTES;
         *room = *room < REPEATED_BYTES - at ? *room : REPEATED_BYTES - at;
     }
@@ -92,7 +92,7 @@ static void scan(struct body_check *check, const struct push *push)
 /* Where the byte at this offset of the body is in the staging. */
 static const unsigned char *staged_at(const struct push *push, uint64_t offset)
 {
-    return push->body + (push->repeats ? offset % REPEATED_BYTES : offset);
+    return push->body + (push->kind == PUSH_REPEAT ? offset % REPEATED_BYTES : offset);
 }
 
 static void hash_whole_pieces(struct body_check *check, const struct push *push)
@@ -122,7 +122,7 @@ uint64_t body_digest(const struct body_check *check, const struct push *push)
 {
     if (check->xxh3 != NULL)
         return XXH3_64bits_digest(check->xxh3);
-    if (push->is_lent)
+    if (push->body_place == BODY_LENT)
         return atomic_load(&push->in_place_hash);
     return check->hash + body_hash(staged_at(push, check->hashed), check->hashed,
                                    check->received - check->hashed);
@@ -141,7 +141,7 @@ static bool hash_next_lent_tensor(struct intake *intake)
 
 bool body_copy(struct intake *intake)
 {
-    if (intake->push->is_lent)
+    if (intake->push->body_place == BODY_LENT)
         return hash_next_lent_tensor(intake);
     struct body_check *check = &intake->check;
     const struct push *push = intake->push;

@@ -4,7 +4,7 @@
 
 struct tensor in_place_tensor(const struct push *push, uint32_t i)
 {
-    if (push->has_arrived)
+    if (push->hold == HOLD_ARRIVED)
         return term_tensor(&push->terms[i]);
     return (struct tensor){.data = push->sources->tensors[i].iov_base,
                            .dtype = push->terms[i].dtype,

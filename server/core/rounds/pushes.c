@@ -10,20 +10,21 @@
 /* False: the body is lent, or is small and in the same allocation behind the terms. */
 static bool has_buffer(const struct push *push)
 {
-    return push->body_bytes > PUSH_INLINE_BYTES && !push->is_lent;
+    return push->body_bytes > PUSH_INLINE_BYTES && push->body_place != BODY_LENT;
 }
 
 uint64_t push_cost(const struct push *push)
 {
-    if (push->repeats)
+    if (push->kind == PUSH_REPEAT)
         return 0;
-    return (has_buffer(push) && !push->without_body ? push->body_bytes : 0) + push->own_bytes;
+    return (has_buffer(push) && push->body_place != BODY_GONE ? push->body_bytes : 0) +
+           push->own_bytes;
 }
 
 struct push *push_new(const struct push *like, uint32_t n_terms, uint64_t body_bytes)
 {
     uint64_t terms_end = sizeof(struct push) + n_terms * sizeof(struct term);
-    bool inlined = body_bytes <= PUSH_INLINE_BYTES || like->repeats;
+    bool inlined = body_bytes <= PUSH_INLINE_BYTES || like->kind == PUSH_REPEAT;
     uint64_t room = body_bytes < REPEATED_BYTES ? body_bytes : REPEATED_BYTES;
     uint64_t own_bytes = terms_end + (inlined ? room : 0);
     struct push *push = malloc(own_bytes);
@@ -53,13 +54,13 @@ void push_restore_staging(struct core *core, struct push *push, unsigned char *b
 
 bool push_take_staging(struct core *core, struct push *push)
 {
-    if (push->repeats || push->granted)
+    if (push->kind == PUSH_REPEAT || push->granted)
         return true;
     memory_use(&core->memory, push->part, USE_STAGING, push_cost(push));
     push->granted = true;
     if (has_buffer(push))
         push->body = memory_take_block(&core->memory, push->body_bytes);
-    return push->body != NULL || push->is_lent;
+    return push->body != NULL || push->body_place == BODY_LENT;
 }
 
 void push_free_body(struct core *core, struct push *push)
@@ -67,7 +68,7 @@ void push_free_body(struct core *core, struct push *push)
     pool_give(&core->memory.pool, push->body, push->body_bytes);
     memory_end_use(&core->memory, push->part, USE_STAGING, push->body_bytes);
     push->body = NULL;
-    push->without_body = true;
+    push->body_place = BODY_GONE;
 }
 
 void push_end(struct core *core, struct push *push)

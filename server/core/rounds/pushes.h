@@ -14,42 +14,63 @@ struct pinned_sources {
     struct iovec tensors[];
 };
 
+enum push_kind {
+    PUSH_NEW,     /* the tensors are to be added */
+    PUSH_REPEAT,  /* the idempotency key was used before: the tensors are only compared */
+    PUSH_INITIAL, /* the tensors are initial weights */
+};
+
+/* Where a fold finds the tensors. */
+enum body_place {
+    BODY_IN_STAGING,
+    BODY_LENT, /* in `sources`, so the push needs no staging */
+    BODY_GONE  /* nowhere: they were folded in place, or only the store has them */
+};
+
+/* The way of a body that the in-place fold may read in its staging: see requests/in_place.c.
+ *
+ *     UNSTORED ──► ARRIVED ──► NONE, if the store has to copy the body after all */
+enum body_hold {
+    HOLD_NONE,
+    HOLD_UNSTORED, /* the body arrives, and the store gets no copy */
+    HOLD_ARRIVED   /* the push waits, and its whole body is in its staging */
+};
+
 struct push {
     struct list link;  /* entry in round.held[worker] or round.staged */
     struct part *part; /* the push holds a reference to its part */
+    enum push_kind kind;
     /* The push's round: fixed at the offer, or with any_round when it is added. */
     uint64_t round_number;
-    bool any_round;
-    uint64_t earliest_round; /* as in struct push_offer; UINT64_MAX: the offer has none */
-    uint32_t client;         /* peer_client() of the sender */
     uint64_t request_id;
-    uint64_t sequence;
-    uint32_t worker;
+    uint32_t client;  /* peer_client() of the sender */
     uint32_t ignored; /* contributions to frozen nodes */
+
+    /* As in struct push_offer. */
+    uint64_t sequence;
+    uint64_t earliest_round; /* UINT64_MAX: the offer has none */
+    uint64_t first_element;
+    uint32_t worker;
+    bool any_round;
     bool final;
-    bool lacks_weight;     /* as in struct push_offer */
-    bool promises_goodbye; /* as in struct push_offer */
-    bool is_paired;        /* as in struct push_offer */
-    /* The idempotency key was used before: tensors are only compared with `digest`. */
-    bool repeats;
-    bool is_initial;        /* as in struct push_offer */
-    uint64_t first_element; /* as in struct push_offer */
-    bool is_hashed;         /* digest.checksum is complete */
+    bool lacks_weight;
+    bool promises_goodbye;
+    bool is_paired;
+
+    bool is_hashed; /* digest.checksum is complete */
     struct request_digest digest;
-    struct partial_sum partial;     /* all zero if the push is of no assignment */
-    struct in_place *in_place;      /* where the push waits or is being folded */
-    uint64_t hold_until_ms;         /* from push_offer.hold_ms; 0: the push is not held */
-    uint64_t arrived_ms;            /* when the push began to wait in place; 0: it has not */
-    bool is_unstored;               /* the store gets no copy while the body arrives */
-    bool has_arrived;               /* the push waits, and its whole body is in its staging */
+    struct partial_sum partial; /* all zero if the push is of no assignment */
+    struct in_place *in_place;  /* where the push waits or is being folded */
+    uint64_t hold_until_ms;     /* from push_offer.hold_ms; 0: the push is not held */
+    uint64_t arrived_ms;        /* when the push began to wait in place; 0: it has not */
+    enum body_hold hold;
+    enum body_place body_place;
     _Atomic uint64_t in_place_hash; /* body_hash() of what the in-place fold has read so far */
     struct pinned_sources *sources; /* where to copy the tensors from; NULL: they are the body */
     unsigned char *body;            /* the staging of the tensors */
     uint64_t body_bytes;
     uint64_t own_bytes;          /* size of this structure, the terms and a small body */
     bool granted;                /* the push has staging, which is included in part.staged_bytes */
-    bool is_lent;                /* the push has no staging: the fold reads `sources` */
-    bool without_body;           /* the body was folded in place, or is only in the store */
     struct kept_scalar *scalars; /* scalars of the offer, until the push is added; NULL: none */
     uint32_t n_scalars;
     uint32_t place; /* index of the worker in the round's traces, once the push is added */
@@ -69,8 +90,9 @@ static inline uint64_t term_factor(const struct term *term)
 static inline struct tensor term_tensor(const struct term *term)
 {
     const struct push *push = term->push;
-    const void *data = push->is_lent ? push->sources->tensors[term - push->terms].iov_base
-                                     : push->body + term->offset;
+    const void *data = push->body_place == BODY_LENT
+                           ? push->sources->tensors[term - push->terms].iov_base
+                           : push->body + term->offset;
     return (struct tensor){.data = data,
                            .dtype = term->dtype,
                            .packed_words = term->packed_words,

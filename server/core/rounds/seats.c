@@ -22,11 +22,19 @@ void seat_detach(struct seat *seat)
     seat->part->n_repeated -= seat->n_repeated;
 }
 
+static void seat_end_absence(struct seat *seat)
+{
+    if (seat->state == SEAT_ABSENT)
+        seat->part->n_absent--;
+    seat->state = SEAT_TAKEN;
+}
+
 static void seat_attach(struct seat *seat, struct peer *peer)
 {
     seat_detach(seat);
+    seat_end_absence(seat);
     seat->peer = peer;
-    seat->has_pulled = seat->has_left = false;
+    seat->has_pulled = false;
     seat->part->n_repeated += seat->n_repeated;
     list_append(peer->seats.next, &seat->link);
 }
@@ -37,13 +45,7 @@ static void seat_forget_repeats(struct seat *seat)
         seat->part->n_repeated -= seat->n_repeated;
     seat->n_repeated = 0;
     seat->attempt++;
-    seat->is_repeating = seat->differs = false;
-}
-
-static void seat_end_absence(struct seat *seat)
-{
-    seat->part->n_absent -= seat->is_absent;
-    seat->is_absent = false;
+    seat->repetition = REPETITION_NONE;
 }
 
 static bool is_of_client(const struct seat *seat, const struct peer *peer)
@@ -61,7 +63,6 @@ static void seat_take(struct part *part, struct seat *seat, struct seat_push pus
     seat->round = push.round;
     seat->may_be_awaited = push.may_be_awaited;
     seat_attach(seat, push.peer);
-    seat_end_absence(seat);
 }
 
 /* -- Pushes -- */
@@ -72,8 +73,7 @@ void seats_restore_push(struct part *part, uint64_t round, const struct idempote
     if (!seats_await_absent(part))
         return;
     struct seat *seat = seat_of(part, key->worker);
-    if (seat->is_absent)
-        seat_end_absence(seat);
+    seat_end_absence(seat);
     *seat = (struct seat){.part = NULL};
     if (!is_awaited)
         return;
@@ -81,7 +81,7 @@ void seats_restore_push(struct part *part, uint64_t round, const struct idempote
                           .client = key->client,
                           .round = round,
                           .may_be_awaited = true,
-                          .is_absent = true};
+                          .state = SEAT_ABSENT};
     part->n_absent++;
 }
 
@@ -90,12 +90,14 @@ void seats_note_push(struct part *part, struct seat_push push)
     struct seat *seat = seat_of(part, push.worker);
     if (seat == NULL)
         return;
-    part->n_done -= seat->is_done;
+    if (seat->is_done)
+        part->n_done--;
     seat->is_done = false;
-    if (seat->is_absent && !is_of_client(seat, push.peer)) /* a new push confirms no old one */
+    if (seat->state == SEAT_ABSENT &&
+        !is_of_client(seat, push.peer)) /* a new push confirms no old one */
         return;
     seat_take(part, seat, push);
-    if (seat->is_repeating)
+    if (seat->repetition != REPETITION_NONE)
         seat_forget_repeats(seat);
 }
 
@@ -105,7 +107,7 @@ void seats_note_repeat(struct part *part, struct seat_push push, bool confirms)
     if (seat == NULL)
         return;
     const bool has_returned = confirms && push.round == seat->round;
-    if (!seat->is_absent || has_returned || is_of_client(seat, push.peer))
+    if (seat->state != SEAT_ABSENT || has_returned || is_of_client(seat, push.peer))
         seat_take(part, seat, push);
 }
 
@@ -115,8 +117,10 @@ void seats_note_repeat_of_run(struct part *part, struct seat_push push, struct i
     seat_take(part, seat, push);
     if (seat->attempt == 0) /* the mark of a key that was never repeated */
         seat->attempt++;
-    seat->is_repeating = true;
-    seat->differs |= key == NULL;
+    if (key == NULL)
+        seat->repetition = REPETITION_DIFFERENT;
+    else if (seat->repetition == REPETITION_NONE)
+        seat->repetition = REPETITION_EQUAL;
     if (key == NULL || key->attempt == seat->attempt)
         return;
     key->attempt = seat->attempt;
@@ -141,7 +145,7 @@ void seats_note_conflict(struct part *part, struct seat_push push)
         return;
     seat->claimant = peer_client(push.peer);
     /* The pulls of such a client do not say whether its program has seen the error. */
-    if (!push.may_be_awaited && seat->is_absent && push.round == seat->round)
+    if (!push.may_be_awaited && seat->state == SEAT_ABSENT && push.round == seat->round)
         seat_take(part, seat, push);
 }
 
@@ -157,10 +161,8 @@ static void seats_note_return(struct part *part, struct peer *peer)
 {
     seat_each(seat, part)
     {
-        if (seat->is_absent && is_of_client(seat, peer)) {
+        if (seat->state == SEAT_ABSENT && is_of_client(seat, peer))
             seat_attach(seat, peer);
-            seat_end_absence(seat);
-        }
     }
 }
 
@@ -181,12 +183,11 @@ void seats_note_pull(struct part *part, struct peer *peer, const struct own_push
         return;
     seat_each(seat, part)
     { /* one client can act as several workers */
-        if (is_of_client(seat, peer)) {
+        const bool awaits_other_round = seat->state == SEAT_ABSENT && seat->round != own->round;
+        if (is_of_client(seat, peer))
             seat_attach(seat, peer);
-            seat_end_absence(seat);
-        } else if (is_claimed(seat, peer, own) && (!seat->is_absent || seat->round == own->round)) {
+        else if (is_claimed(seat, peer, own) && !awaits_other_round)
             seat_take(part, seat, push);
-        }
     }
 }
 
@@ -209,7 +210,9 @@ const struct seat *seats_find_repeating(const struct part *part, const struct pe
     const struct seat *found = NULL;
     list_each (link, &peer->seats) {
         const struct seat *seat = seat_in(link);
-        if (seat->part == part && seat->is_repeating && (found == NULL || seat->differs))
+        if (seat->part != part || seat->repetition == REPETITION_NONE)
+            continue;
+        if (found == NULL || seat->repetition == REPETITION_DIFFERENT)
             found = seat;
     }
     return found;
@@ -223,7 +226,7 @@ void seats_note_absence(struct part *part, const struct peer *peer, uint64_t rou
         struct seat *seat = seat_in(link);
         if (seat->part != part || seat->round != round || !seat->may_be_awaited)
             continue;
-        seat->is_absent = true;
+        seat->state = SEAT_ABSENT;
         part->n_absent++;
         seat_detach(seat);
     }
@@ -233,17 +236,22 @@ void seats_forget_absences(struct part *part)
 {
     if (part->n_absent == 0)
         return;
-    seat_each(seat, part) seat->is_absent = false;
-    part->n_absent = 0;
+    seat_each(seat, part)
+    {
+        if (seat->state == SEAT_ABSENT)
+            seat_end_absence(seat);
+    }
 }
 
 void seats_note_goodbye(struct peer *peer)
 {
     list_each (link, &peer->seats) {
         struct seat *seat = seat_in(link);
-        seat->part->n_done += seat->has_pulled && !seat->is_done;
-        seat->is_done |= seat->has_pulled;
-        seat->has_left = true;
+        if (seat->has_pulled && !seat->is_done) {
+            seat->is_done = true;
+            seat->part->n_done++;
+        }
+        seat->state = SEAT_LEFT;
         seat_forget_repeats(seat);
         seat_detach(seat);
     }

@@ -17,6 +17,19 @@
 #include "core/rounds/idempotency_keys.h"
 #include "core/rounds/part.h"
 
+enum seat_state {
+    SEAT_TAKEN,  /* or was never used */
+    SEAT_ABSENT, /* the client has vanished while its pull waited */
+    SEAT_LEFT    /* the client has said goodbye */
+};
+
+/* What the client has offered of round 0 after the run. */
+enum seat_repetition {
+    REPETITION_NONE,
+    REPETITION_EQUAL,    /* only pushes of the run */
+    REPETITION_DIFFERENT /* some push that the run has not made */
+};
+
 struct seat {
     struct list link; /* entry in peer.seats, where those that have pulled come last */
     struct part *part;
@@ -29,10 +42,8 @@ struct seat {
     bool may_be_awaited; /* the client has promised a goodbye, and could repeat its pushes */
     bool has_pulled;     /* since its last push */
     bool is_done;        /* a client has pulled, and has then said goodbye */
-    bool is_absent;
-    bool has_left;     /* for monitoring: the client has said goodbye */
-    bool is_repeating; /* the client has offered a push of round 0 after the run */
-    bool differs;      /* and that push was not the one of the run */
+    enum seat_state state;
+    enum seat_repetition repetition;
 };
 
 /* What a seat needs to know of a push. */

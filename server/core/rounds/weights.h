@@ -42,7 +42,7 @@ static inline struct table table_in(const struct results *weights, const struct 
 /* The elements of a term's tensor, which can be fewer than those of its node. */
 static inline uint64_t term_elements(const struct term *term, const struct node *node)
 {
-    if (term->push->is_initial)
+    if (term->push->kind == PUSH_INITIAL)
         return term->length;
     return node->rows > 0 ? term->length * table_width(node) : node->elements;
 }

@@ -427,7 +427,7 @@ bool host_spoil_lent_sum(const struct host *host)
             continue;
         list_each (of_round, &round_open(part)->staged) {
             const struct push *push = list_entry(of_round, struct push, link);
-            if (!push->is_lent)
+            if (push->body_place != BODY_LENT)
                 continue;
             spoil_lent_push(push);
             return true;
