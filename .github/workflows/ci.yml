@@ -21,12 +21,13 @@ jobs:
         with:
           micromamba-root-path: /opt/conda
           environment-name: tools
-          create-args: gcc_impl_linux-64=16 gxx_impl_linux-64=16
+          create-args: gcc_impl_linux-64=16 gxx_impl_linux-64=16 python=3.15
           init-shell: none
-      - name: Use GCC 16 and CMake 4.4 with Debian's libraries
+      - name: Use GCC 16 and CMake 4.4 with Debian's libraries, and Python 3.15 beside 3.14
         working-directory: /usr/local/bin
         run: |
           pip install 'cmake==4.4.*'
+          ln -s /opt/conda/envs/tools/bin/python3.15 .
           for name in cc gcc c++ g++; do
             printf '#!/bin/sh\nexec %s --sysroot=/ "$@"\n' \
               "/opt/conda/envs/tools/bin/x86_64-conda-linux-gnu-$name" >"$name"
@@ -54,7 +55,7 @@ jobs:
   packages:
     if: github.ref_type == 'tag'
     runs-on: ubuntu-24.04
-    container: python:3.14-bookworm # Debian's own GCC and CMake build its packages
+    container: python:3.14-bookworm # deploy/install-deps adds Clang and CMake
     steps:
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$PWD"

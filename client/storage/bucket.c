@@ -17,10 +17,9 @@
 
 #include "base/settings.h"
 
-__asm__(".pushsection .rodata\nbucket_helper_start:\n.incbin \"" BUCKET_HELPER_FILE
-        "\"\nbucket_helper_end:\n.popsection\n");
-extern const char bucket_helper_start[] __attribute__((visibility("hidden")));
-extern const char bucket_helper_end[] __attribute__((visibility("hidden")));
+static const unsigned char helper_source[] = {
+#embed "bucket_helper.py"
+};
 
 enum {
     TURN_MS = 100,
@@ -115,8 +114,8 @@ static int spawn_helper(struct bucket *bucket, int socket)
     if (variables == NULL)
         return ENOMEM;
     snprintf(code, sizeof code,
-             "import sys; sys.path[:] = filter(None, sys.path); exec(sys.stdin.buffer.read(%td))",
-             bucket_helper_end - bucket_helper_start);
+             "import sys; sys.path[:] = filter(None, sys.path); exec(sys.stdin.buffer.read(%zu))",
+             sizeof helper_source);
     sigemptyset(&blocked);
     sigaddset(&blocked, SIGTERM);
     sigaddset(&blocked, SIGINT);
@@ -264,7 +263,7 @@ static void call_start_helper(struct bucket_call *call)
             bucket->python, strerror(failure));
         call_fail(call, ENOEXEC, reason); /* ENOENT would mean that a file is missing */
     }
-    call_send(call, bucket_helper_start, (uint64_t)(bucket_helper_end - bucket_helper_start));
+    call_send(call, helper_source, sizeof helper_source);
 }
 
 static void call_send_request(struct bucket_call *call, struct bucket_frame request,

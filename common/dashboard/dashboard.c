@@ -6,27 +6,32 @@
 #include <string.h>
 #include <strings.h>
 
-/* Defines NAME_start and NAME_end around the contents of FILE.gz. */
-#define EMBED(name, file)                                                                   \
-    __asm__(".pushsection .rodata\n" #name "_start:\n"                                      \
-            ".incbin \"" DASHBOARD_FOLDER "/" file ".gz\"\n" #name "_end:\n.popsection\n"); \
-    extern const char name##_start[] __attribute__((visibility("hidden")));                 \
-    extern const char name##_end[] __attribute__((visibility("hidden")))
-
-EMBED(dashboard_html, "index.html");
-EMBED(dashboard_css, "dashboard.css");
-EMBED(dashboard_js, "dashboard.js");
-EMBED(dashboard_icon, "icon.svg");
-EMBED(dashboard_charts, "dygraph.js");
+static const unsigned char page[] = {
+#embed < index.html.gz>
+};
+static const unsigned char style[] = {
+#embed < dashboard.css.gz>
+};
+static const unsigned char script[] = {
+#embed < dashboard.js.gz>
+};
+static const unsigned char icon[] = {
+#embed < icon.svg.gz>
+};
+static const unsigned char charts[] = {
+#embed < dygraph.js.gz>
+};
 
 static const struct dashboard_file {
-    const char *path, *type, *start, *end;
+    const char *path, *type;
+    const unsigned char *data;
+    size_t bytes;
 } files[] = {
-    {"/", "text/html; charset=utf-8", dashboard_html_start, dashboard_html_end},
-    {"/dashboard.css", "text/css; charset=utf-8", dashboard_css_start, dashboard_css_end},
-    {"/dashboard.js", "text/javascript; charset=utf-8", dashboard_js_start, dashboard_js_end},
-    {"/icon.svg", "image/svg+xml", dashboard_icon_start, dashboard_icon_end},
-    {"/dygraph.js", "text/javascript; charset=utf-8", dashboard_charts_start, dashboard_charts_end},
+    {"/", "text/html; charset=utf-8", page, sizeof page},
+    {"/dashboard.css", "text/css; charset=utf-8", style, sizeof style},
+    {"/dashboard.js", "text/javascript; charset=utf-8", script, sizeof script},
+    {"/icon.svg", "image/svg+xml", icon, sizeof icon},
+    {"/dygraph.js", "text/javascript; charset=utf-8", charts, sizeof charts},
 };
 
 static const struct dashboard_file *find_file(const char *path)
@@ -53,9 +58,9 @@ struct MHD_Response *dashboard_file(const char *path)
 {
     const struct dashboard_file *file = find_file(path);
     struct MHD_Response *response = MHD_create_response_from_buffer(
-        (size_t)(file->end - file->start), (void *)(uintptr_t)file->start, MHD_RESPMEM_PERSISTENT);
-    if (response == NULL)
-        return NULL;
+        file->bytes, (void *)(uintptr_t)file->data, MHD_RESPMEM_PERSISTENT);
+    if (response == nullptr)
+        return nullptr;
     dashboard_add_headers(response, file->type);
     MHD_add_response_header(response, "Content-Encoding", "gzip");
     MHD_add_response_header(response, "Content-Security-Policy",
