@@ -7,19 +7,19 @@
 #include <strings.h>
 
 static const unsigned char page[] = {
-#embed < index.html.gz>
+#embed "index.html.gz"
 };
 static const unsigned char style[] = {
-#embed < dashboard.css.gz>
+#embed "dashboard.css.gz"
 };
 static const unsigned char script[] = {
-#embed < dashboard.js.gz>
+#embed "dashboard.js.gz"
 };
 static const unsigned char icon[] = {
-#embed < icon.svg.gz>
+#embed "icon.svg.gz"
 };
 static const unsigned char charts[] = {
-#embed < dygraph.js.gz>
+#embed "dygraph.js.gz"
 };
 
 static const struct dashboard_file {

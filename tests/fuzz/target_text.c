@@ -135,7 +135,7 @@ static void check_line(enum log_format format, const char *text, uint8_t seed)
     static const struct timespec now = {.tv_sec = 1700000000, .tv_nsec = 5000000};
     struct line line;
     static const char *const keys[] = {"a", "b", "c", "d", "e", "f"};
-    struct log_field fields[8] = {{NULL}};
+    struct log_field fields[8] = {};
     for (unsigned i = 0; i <= seed % 6u; i++)
         fields[i] = LOG_TEXT(keys[i], text);
     fields[seed % 6u + 1] = LOG_UINT("code", INT64_MAX);

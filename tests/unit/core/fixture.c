@@ -10,9 +10,9 @@ int setup(void **state)
 {
     static struct fixture f;
     f = (struct fixture){
-        .nodes = {{"w", DTYPE_F32, shape4, 1, true, 0},
-                  {"b", DTYPE_I32, shape2, 1, true, 0},
-                  {"frozen", DTYPE_F32, shape3, 1, false, 0}},
+        .nodes = {{"w", DTYPE_F32, shape4, 1, .requires_grad = true},
+                  {"b", DTYPE_I32, shape2, 1, .requires_grad = true},
+                  {"frozen", DTYPE_F32, shape3, 1, .requires_grad = false}},
         .spec = {.job = "job", .name = "", .n_nodes = NODES, .rules = rig_rules(2)}};
     f.spec.nodes = f.nodes;
     struct core_config config = rig_config();

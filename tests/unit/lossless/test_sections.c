@@ -222,7 +222,7 @@ static void partial_reads_and_writes_change_no_byte(void **state)
         send_data(at, end);
         expect_data(at, end);
     }
-    assert_true(rig.wire_end < DATA_BYTES * 0.8);
+    assert_true(rig.wire_end < DATA_BYTES / 5 * 4);
 }
 
 static void bytes_around_the_switch_arrive(void **state)
