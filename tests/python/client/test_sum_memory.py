@@ -87,10 +87,21 @@ def test_dropping_a_sum_runs_no_python_that_could_swallow_an_interrupt(client, n
 @pytest.mark.parametrize("end", ["close", "delete_job", "end_job"])
 def test_spare_memory_is_freed_with_its_job_or_client(client, name, end):
     job = client.create_job(name, gradients_of(0), 1)
-    memory = weakref.ref(sums_of(client, job, 0)["large"].base.memory.owner)
+    memory = weakref.ref(sums_of(client, job, 0)["large"].base.base.memory.owner)
     assert memory() is not None
     getattr(client, end)(*[] if end == "close" else [name])
     assert memory() is None
+
+
+@pytest.mark.parametrize("size", [4, 500, 3000, 40_000, 140_000])
+def test_a_kept_sum_keeps_little_memory_of_other_sums(client, name, size):
+    gradients = {f"t{i}": np.full(size, i, np.float32) for i in range(20)}
+    sums = client.push_pull(client.create_job(name, gradients, 1), 0, 0, 0, gradients)[1].arrays
+    np.testing.assert_equal(sums, gradients)
+    for array in sums.values():
+        kept_bytes = memoryview(array.base).nbytes
+        assert kept_bytes <= max(8192, 8 * array.nbytes)
+        assert kept_bytes <= max(512 << 10, array.nbytes)
 
 
 def test_a_job_that_is_created_again_can_have_other_shapes(client, address, name):

@@ -129,6 +129,7 @@ class KnownLeaves:
 
     def _add_tensors(self, memory: Memory, leaves: list[Any], use: Use) -> bool:
         is_written = use is Use.WRITE
+        addresses, owners = memory.addresses.data, memory.owners
         for place, leaf_type, dtype, shape, item_bytes, size_bytes in self._tensors:
             tensor = leaves[place]
             if type(tensor) is not leaf_type or tensor.dtype is not dtype or tensor.shape != shape:
@@ -141,8 +142,8 @@ class KnownLeaves:
             if not address or is_shrunk or (is_written and storage.resizable()):
                 memory.unchecked.append(place)
             else:
-                memory.addresses[place] = address
-                memory.owners.append(storage)
+                addresses[place] = address
+                owners.append(storage)
         return True
 
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from gradfold._arrays.leaves import is_array
+from gradfold._arrays.leaves import is_array, plain_library
 
 Tree = Any
 Path = tuple[Any, ...]  # the keys, field names and indices from the root to a leaf
@@ -122,11 +122,11 @@ def open_container(tree: Tree) -> Container | None:
 
 def are_leaves(values: Collection[Tree]) -> bool:
     """Returns True if all values are leaves. It asks `open_container()` once for each type."""
-    types = {type(value) for value in values}
-    if types <= {np.ndarray}:
-        return True
+    types = set(map(type, values))
     if not types.isdisjoint((dict, list, tuple, NoneType)):
         return False
+    if types <= {np.ndarray} or all(plain_library(value_type) for value_type in types):
+        return True
     examples = {type(value): value for value in values}
     return not any(open_container(example) for example in examples.values())
 

@@ -14,7 +14,7 @@ from gradfold._client.guard import Guard, Owned
 from gradfold._client.layout import Layout, field_slice
 from gradfold._client.results import PullResult
 from gradfold._client.sum_memory import SparesGetter
-from gradfold._client.sum_types import SumTypes
+from gradfold._client.sum_types import Libraries, SumTypes
 
 Scalars = Mapping[str, float]
 NO_SCALARS: Scalars = {}
@@ -104,11 +104,16 @@ class Push:
         if type(weight) is not int or not 1 <= weight <= WEIGHT_MAX:
             weight = _checked_weight(weight)
         self.place, self.job_id, self.layout = place, job_id, layout
-        on_host, self.devices = device_leaves.pushed(layout, leaves, spares)
-        if layout.tables:
-            entries, self.libraries, memory = row_entries.tensors(layout, on_host)
-        else:
-            entries, self.libraries, memory = layout.tensors(on_host)
+        self.devices: Devices = {}
+        on_host = leaves
+        tensors: tuple[CData, Libraries, object] | None = layout.known_tensors(leaves)
+        if tensors is None:  # also for each push to a table
+            on_host, self.devices = device_leaves.pushed(layout, leaves, spares)
+            if layout.tables:
+                tensors = row_entries.tensors(layout, on_host)
+            else:
+                tensors = layout.tensors(on_host)
+        entries, self.libraries, memory = tensors
         self._memories = [memory]
         new_arguments, job = _common_fields("gf_push_args", place, job_id)
         pointer = new_arguments()
@@ -185,26 +190,24 @@ class Pull:
         self.upload: Upload | None = None
         self._libraries: list[str | None] = []  # None, or an empty list, means no conversion
         self._devices: Devices = {}
-        on_host = None
+        self._sums: list[Any] = []
+        borrowed: object = None
+        ids = None
         if targets is None or view:
             self._libraries = types.libraries_of(layout.ids)
             self._devices = types.devices_of(layout.ids)
-        else:
-            on_host, self.upload = device_leaves.targets(layout, targets, spares)
-        sums: list[Any]
-        borrowed = ids = None
-        if asked:
-            sums, self._entries, ids, borrowed = row_entries.gradients(
-                layout, asked, on_host, spares
+        if view:
+            self._entries = layout.gradients.copy()
+        elif targets is None and asked:
+            self._sums, self._entries, ids, borrowed = row_entries.gradients(
+                layout, asked, None, spares
             )
-        elif view:
-            sums, self._entries = [], layout.gradients.copy()
-        elif on_host is None:
-            sums, self._entries = layout.new_sums(spares)
+        elif targets is None:
+            self._sums, self._entries = layout.new_sums(spares)
         else:
-            sums = on_host
-            self._entries, borrowed = layout.targets(on_host)
-        self._sums = sums if targets is None else targets
+            self._sums = targets
+            self._entries, ids, borrowed = self._entries_for(targets, asked, spares)
+        kept = self._sums, borrowed  # the host's arrays, before they are replaced
         if self._devices and not view:  # a full device then fails the call before it has an effect
             self._move_to_devices()
         new_arguments, job = _common_fields("gf_pull_args", place, job_id)
@@ -219,8 +222,20 @@ class Pull:
             pointer.timeout_ms = milliseconds(options.timeout)
         if ids is not None:
             pointer.rows, pointer.n_rows = ids, len(ids)
-        kept = place, job, self._entries, sums, ids, borrowed
-        self.arguments = Struct.around(pointer, kept)
+        self.arguments = Struct.around(pointer, (place, job, self._entries, ids, kept))
+
+    def _entries_for(
+        self, targets: list[Any], asked: Mapping[int, rows.Ids] | None, spares: SparesGetter
+    ) -> tuple[CData, CData | None, object]:
+        """Returns the gf_gradient[] and the gf_rows[] for `into`, and what they borrow."""
+        found = None if asked else self._layout.known_targets(targets)
+        if found is None:
+            on_host, self.upload = device_leaves.targets(self._layout, targets, spares)
+            if asked:
+                return row_entries.gradients(self._layout, asked, on_host, spares)[1:]
+            found = self._layout.targets(on_host)
+        entries, memory = found
+        return entries, None, memory
 
     def _move_to_devices(self) -> None:
         self._sums, self.upload = device_leaves.new_sums(self._layout, self._sums, self._devices)

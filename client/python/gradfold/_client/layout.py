@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from gradfold._arrays import dtypes, trees
+from gradfold._arrays import devices, dtypes, trees
 from gradfold._arrays.addresses import Addresses, KnownLeaves, Memory, Use
 from gradfold._arrays.leaves import LeafType
 from gradfold._arrays.trees import Structure, Tree
@@ -26,6 +26,7 @@ from gradfold._client.sum_types import Converter, Libraries
 
 _CACHED_LEAVES_MAX = 2**16  # the number of leaves in all cached layouts of a client
 
+Tensors = tuple[CData, Libraries, Memory]  # a gf_tensor[], its libraries, and what it borrows
 _Kind = tuple[tuple[int, ...], Any, LeafType]  # shape, dtype and type decide the entry of a leaf
 
 
@@ -75,6 +76,18 @@ class _CheckedPush(NamedTuple):
     shapes: list[CData]
     libraries: Libraries
 
+    def tensors_in(self, memory: Memory) -> Tensors:
+        memory.owners.append(self.shapes)
+        return self.entries.with_addresses(memory.addresses), self.libraries, memory
+
+
+def _find_on_host(known: KnownLeaves, leaves: list[Any], use: Use) -> Memory | None:
+    """A tensor of a device is always unchecked, so the other leaves need no second look."""
+    memory = known.find(leaves, use)
+    if memory is None or not memory.unchecked:
+        return memory
+    return None if devices.devices_of([leaves[place] for place in memory.unchecked]) else memory
+
 
 class Layout:
     """The nodes of a job for the leaves of one structure.
@@ -118,23 +131,23 @@ class Layout:
 
     # -- Pushes -----------------------------------------------------------------------------------
 
-    def tensors(self, leaves: list[Any]) -> tuple[CData, Libraries, Memory]:
-        """Returns the gf_tensor[] of a push, the libraries of its leaves, and what it borrows."""
-        checked = self._latest_push
-        memory = None if checked is None else self._memory_if_alike(leaves, checked)
-        if checked is None or memory is None:
-            checked, memory = self._check_push(leaves)
-            self._latest_push = checked
-        memory.owners.append(checked.shapes)
-        entries = checked.entries.with_addresses(memory.addresses)
-        return entries, checked.libraries, memory
+    def tensors(self, leaves: list[Any]) -> Tensors:
+        """Returns the gf_tensor of each leaf of a push."""
+        return self.known_tensors(leaves) or self._check_push(leaves)
 
-    def _memory_if_alike(self, leaves: list[Any], checked: _CheckedPush) -> Memory | None:
-        memory = checked.leaves.find(leaves, Use.READ)
-        if memory is None or not memory.unchecked:
-            return memory
-        kinds = self._add_contributions(memory, leaves)
-        return memory if kinds == [checked.kinds[place] for place in memory.unchecked] else None
+    def known_tensors(self, leaves: list[Any]) -> Tensors | None:
+        """Returns None unless the leaves are on the host, and like those of the latest push."""
+        checked = self._latest_push
+        if checked is None:
+            return None
+        memory = _find_on_host(checked.leaves, leaves, Use.READ)
+        if memory is None:
+            return None
+        if memory.unchecked:
+            kinds = self._add_contributions(memory, leaves)
+            if kinds != [checked.kinds[place] for place in memory.unchecked]:
+                return None
+        return checked.tensors_in(memory)
 
     def _add_contributions(self, memory: Memory, leaves: list[Any]) -> list[_Kind]:
         """Checks and adds the unchecked leaves, and returns their kinds."""
@@ -146,7 +159,7 @@ class Layout:
         memory.add(memory.unchecked, contiguous, Use.READ)
         return kinds
 
-    def _check_push(self, leaves: list[Any]) -> tuple[_CheckedPush, Memory]:
+    def _check_push(self, leaves: list[Any]) -> Tensors:
         memory = Memory(len(leaves), unchecked=range(len(leaves)))
         kinds = self._add_contributions(memory, leaves)
         entries = ffi.new("gf_tensor[]", len(leaves))
@@ -162,7 +175,9 @@ class Layout:
             entry.node, entry.shape, entry.ndim = self.ids[place], shapes[-1], len(shape)
         numbers = {place for place, node in enumerate(self.nodes) if node._library == "number"}
         known = KnownLeaves(leaves, converted=numbers)
-        return _CheckedPush(known, kinds, _Entries(entries), shapes, libraries), memory
+        checked = _CheckedPush(known, kinds, _Entries(entries), shapes, libraries)
+        self._latest_push = checked
+        return checked.tensors_in(memory)
 
     # -- Pulls ------------------------------------------------------------------------------------
 
@@ -192,18 +207,27 @@ class Layout:
 
     def targets(self, leaves: list[Any]) -> tuple[CData, Memory]:
         """Returns the gf_gradient of each leaf of `into`, and the memory that they borrow."""
-        known = self._latest_targets
-        found = None if known is None else known.find(leaves, Use.WRITE)
-        memory = found or Memory(len(leaves), unchecked=range(len(leaves)))
+        found = self.known_targets(leaves)
+        if found is None:
+            found = self._add_targets(Memory(len(leaves), unchecked=range(len(leaves))), leaves)
+            self._latest_targets = KnownLeaves(leaves)
+        return found
+
+    def known_targets(self, leaves: list[Any]) -> tuple[CData, Memory] | None:
+        """Returns None unless the leaves are on the host, and like those of the latest pull."""
+        if self._latest_targets is None:
+            return None
+        memory = _find_on_host(self._latest_targets, leaves, Use.WRITE)
+        return None if memory is None else self._add_targets(memory, leaves)
+
+    def _add_targets(self, memory: Memory, leaves: list[Any]) -> tuple[CData, Memory]:
+        """Checks and adds the unchecked leaves."""
         targets = []
         for place in memory.unchecked:
             node, what = self.nodes[place], f"cannot pull {self.title(place)}"
-            targets.append(
-                arrays.memory_of(node_arrays.target(leaves[place], node, node.shape, what))
-            )
+            target = node_arrays.target(leaves[place], node, node.shape, what)
+            targets.append(arrays.memory_of(target))
         memory.add(memory.unchecked, targets, Use.WRITE)
-        if found is None:
-            self._latest_targets = KnownLeaves(leaves)
         return self.gradients.with_addresses(memory.addresses), memory
 
     def views(self, owner: Owned, entries: CData) -> list[Array]:

@@ -1,14 +1,14 @@
 """The memory of the new arrays that a pull returns.
 
-A large sum is leased, so that a later pull can use its memory again. For thousands of tiny sums,
-the Python objects cost most. So tiny sums of one shape are the rows of one small array, a *block*.
-A program that keeps one of them keeps at most _BLOCK_BYTES_MAX.
+Large memory is leased, so that a later pull can use it again. For a small sum, a lease or even an
+array of its own costs more than its bytes. So small sums of one shape are the rows of one array, a
+*block*. A program that keeps one of them keeps its block, so blocks stay small.
 """
 
 import collections
 import itertools
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,10 +20,12 @@ from gradfold._client import arrays
 from gradfold._client.job import Node, Part
 from gradfold._client.quantization import Quantized
 
-_BLOCK_BYTES_MAX = 8192  # a sum of more bytes gets a lease
+_UNLEASED_BYTES_MAX = 8192  # so many bytes are a block of tiny sums
+_BLOCK_ROWS_MAX = 8  # of a leased block
+_BLOCK_BYTES_MAX = 512 << 10
 _PARTS_MAX = 8  # that have spare memory
 
-Spares = dict[Hashable, leases.Spare]  # a node's sum has its id as the key. Any key gives a spare
+Spares = dict[Hashable, leases.Spare]  # a block has its first node's id. Any key gives a spare
 SparesGetter = Callable[[], Spares]  # is called only for large arrays
 
 
@@ -54,61 +56,77 @@ def new_rows(
 ) -> NDArray[Any]:
     """Makes an uninitialized array for some rows of a table."""
     size = arrays.bytes_of(shape, node.dtype)
-    if size <= _BLOCK_BYTES_MAX:
+    if size <= _UNLEASED_BYTES_MAX:
         return np.empty(shape, NUMPY[node.dtype])
     lease = leases.lease(spares()["rows", node_id], leases.rounded_size(size))
     return np.ndarray(shape, NUMPY[node.dtype], lease)
+
+
+class _Block(NamedTuple):
+    """One array for one or several sums.
+
+    Attributes:
+        places: Of the sums. A single sum is the array itself, and several are its rows.
+    """
+
+    places: tuple[int, ...]
+    first_node: int
+    size_bytes: int
+    shape: tuple[int, ...]
+    dtype: np.dtype[Any]
+
+
+def _rows_in_block(shape: tuple[int, ...], dtype: str) -> int:
+    size = arrays.bytes_of(shape, dtype)
+    if dtype in QUANTIZED or not shape or size == 0:  # a row would be unaligned, or no array
+        return 1
+    leased_rows = min(_BLOCK_ROWS_MAX, _BLOCK_BYTES_MAX // size)
+    return max(_UNLEASED_BYTES_MAX // size, leased_rows, 1)
 
 
 class SumMaker:
     """Makes an uninitialized array for each of some nodes."""
 
     def __init__(self, ids: Sequence[int], nodes: Sequence[Node]):
-        self._count = len(nodes)
-        self._large = []  # the place, node id, bytes, shape and dtype of each
-        self._single = []  # the place, shape and dtype of each
-        self._blocks = []  # the places as a tuple and as an array, their offsets, shape and dtype
-        self._quantized = []  # the place and the node of each
-        tiny = collections.defaultdict(list)  # the places for each size, shape and dtype
-        for place, (node_id, node) in enumerate(zip(ids, nodes)):
-            size = arrays.bytes_of(node.shape, node.dtype)
-            shape: tuple[int, ...]
-            if node.dtype in QUANTIZED:
-                shape, dtype = (size,), np.dtype(np.uint8)
-                self._quantized.append((place, node))
-            else:
-                shape, dtype = node.shape, NUMPY[node.dtype]
-            if size > _BLOCK_BYTES_MAX:
-                self._large.append((place, node_id, size, shape, dtype))
-            elif node.dtype in QUANTIZED or not shape or size == 0:
-                self._single.append((place, shape, dtype))  # a row would be unaligned, or no array
-            else:
-                tiny[size, shape, dtype].append(place)
-        for (size, shape, dtype), alike in tiny.items():
-            for places in itertools.batched(alike, _BLOCK_BYTES_MAX // size, strict=False):
-                if len(places) == 1:
-                    self._single.append((places[0], shape, dtype))
-                else:
-                    offsets = np.arange(0, len(places) * size, size, dtype=np.uintp)
-                    self._blocks.append((places, np.array(places), offsets, shape, dtype))
+        self._quantized = {i: node for i, node in enumerate(nodes) if node.dtype in QUANTIZED}
+        self._blocks: list[_Block] = []
+        self._block_numbers = np.empty(len(nodes), np.intp)  # for each sum
+        self._offsets = np.empty(len(nodes), np.uintp)  # of each sum in its block
+        places_by_kind = collections.defaultdict(list)
+        for place, node in enumerate(nodes):
+            places_by_kind[node.shape, node.dtype].append(place)
+        for (shape, dtype), alike in places_by_kind.items():
+            size = arrays.bytes_of(shape, dtype)
+            for places in itertools.batched(alike, _rows_in_block(shape, dtype), strict=False):
+                for row, place in enumerate(places):
+                    self._block_numbers[place], self._offsets[place] = len(self._blocks), row * size
+                block_shape = (size,) if dtype in QUANTIZED else shape
+                if len(places) > 1:
+                    block_shape = (len(places), *block_shape)
+                stored_as = np.dtype(np.uint8) if dtype in QUANTIZED else NUMPY[dtype]
+                self._blocks.append(
+                    _Block(places, ids[places[0]], len(places) * size, block_shape, stored_as)
+                )
+        self._has_leases = any(block.size_bytes > _UNLEASED_BYTES_MAX for block in self._blocks)
 
     def make(self, spares: SparesGetter) -> tuple[list[arrays.Array], Addresses]:
         """Returns the arrays in the order of the nodes, and their addresses."""
-        sums: list[Any] = [None] * self._count
-        addresses = np.empty(self._count, np.uintp)
-        spare_of = spares() if self._large else {}
-        for place, node_id, size, shape, dtype in self._large:
-            lease = leases.lease(spare_of[node_id], size)
-            sums[place] = np.ndarray(shape, dtype, lease)
-            addresses[place] = lease.memory.address
-        for place, shape, dtype in self._single:
-            sums[place] = np.empty(shape, dtype)
-            addresses[place] = address_of(sums[place])
-        for places, indices, offsets, shape, dtype in self._blocks:
-            block = np.empty((len(places), *shape), dtype)
-            addresses[indices] = offsets + address_of(block)
-            for place, row in zip(places, block):
-                sums[place] = row
-        for place, node in self._quantized:
+        sums: list[Any] = [None] * len(self._offsets)
+        addresses = np.empty(len(self._blocks), np.uintp)
+        spare_of = spares() if self._has_leases else {}
+        for number, (places, first_node, size, shape, dtype) in enumerate(self._blocks):
+            if size > _UNLEASED_BYTES_MAX:
+                lease = leases.lease(spare_of[first_node], size)
+                block = np.ndarray(shape, dtype, lease)
+                addresses[number] = lease.memory.address
+            else:
+                block = np.empty(shape, dtype)
+                addresses[number] = address_of(block)
+            if len(places) == 1:
+                sums[places[0]] = block
+            else:
+                for place, row in zip(places, block):
+                    sums[place] = row
+        for place, node in self._quantized.items():
             sums[place] = Quantized(node.shape, sums[place], node.dtype)
-        return sums, addresses
+        return sums, addresses[self._block_numbers] + self._offsets
