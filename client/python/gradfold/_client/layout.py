@@ -10,8 +10,6 @@ import functools
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from gradfold._arrays import devices, dtypes, trees
 from gradfold._arrays.addresses import Addresses, KnownLeaves, Memory, Use
 from gradfold._arrays.leaves import LeafType
@@ -54,7 +52,7 @@ class _Entries:
     def with_addresses(self, addresses: Addresses) -> CData:
         """Returns a copy whose entries have the addresses. The caller must keep their memory."""
         copy = bytearray(self._bytes)
-        np.frombuffer(copy, np.uintp)[self._addresses] = addresses
+        memoryview(copy).cast("L")[self._addresses] = addresses.data  # "L" is numpy.uintp
         return ffi.from_buffer(self._type, copy)
 
     def addresses_in(self, copy: CData) -> list[int]:

@@ -90,7 +90,7 @@ class SumMaker:
     def __init__(self, ids: Sequence[int], nodes: Sequence[Node]):
         self._quantized = {i: node for i, node in enumerate(nodes) if node.dtype in QUANTIZED}
         self._blocks: list[_Block] = []
-        self._block_numbers = np.empty(len(nodes), np.intp)  # for each sum
+        self._first_places = np.empty(len(nodes), np.intp)  # of each sum's block
         self._offsets = np.empty(len(nodes), np.uintp)  # of each sum in its block
         places_by_kind = collections.defaultdict(list)
         for place, node in enumerate(nodes):
@@ -99,7 +99,7 @@ class SumMaker:
             size = arrays.bytes_of(shape, dtype)
             for places in itertools.batched(alike, _rows_in_block(shape, dtype), strict=False):
                 for row, place in enumerate(places):
-                    self._block_numbers[place], self._offsets[place] = len(self._blocks), row * size
+                    self._first_places[place], self._offsets[place] = places[0], row * size
                 block_shape = (size,) if dtype in QUANTIZED else shape
                 if len(places) > 1:
                     block_shape = (len(places), *block_shape)
@@ -112,16 +112,16 @@ class SumMaker:
     def make(self, spares: SparesGetter) -> tuple[list[arrays.Array], Addresses]:
         """Returns the arrays in the order of the nodes, and their addresses."""
         sums: list[Any] = [None] * len(self._offsets)
-        addresses = np.empty(len(self._blocks), np.uintp)
+        addresses = np.empty(len(sums), np.uintp)
         spare_of = spares() if self._has_leases else {}
-        for number, (places, first_node, size, shape, dtype) in enumerate(self._blocks):
+        for places, first_node, size, shape, dtype in self._blocks:
             if size > _UNLEASED_BYTES_MAX:
                 lease = leases.lease(spare_of[first_node], size)
                 block = np.ndarray(shape, dtype, lease)
-                addresses[number] = lease.memory.address
+                addresses[places[0]] = lease.memory.address
             else:
                 block = np.empty(shape, dtype)
-                addresses[number] = address_of(block)
+                addresses[places[0]] = address_of(block)
             if len(places) == 1:
                 sums[places[0]] = block
             else:
@@ -129,4 +129,6 @@ class SumMaker:
                     sums[place] = row
         for place, node in self._quantized.items():
             sums[place] = Quantized(node.shape, sums[place], node.dtype)
-        return sums, addresses[self._block_numbers] + self._offsets
+        if len(self._blocks) < len(sums):
+            addresses = addresses[self._first_places] + self._offsets
+        return sums, addresses
