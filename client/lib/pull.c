@@ -37,6 +37,7 @@ struct pull_request {
     size_t n_rows;
     bool no_wait;
     Gradfold__V1__Blob blob;        /* has_bytes: the pull asks for this blob of a checkpoint */
+    Gradfold__V1__Piece piece;      /* has_elements: the pull is one of an export */
     Gradfold__V1__OwnPush own_push; /* has_round: the handle has pushed to the part */
     gf_view *view; /* owned until the caller takes it; NULL: the sums go to the caller's memory */
     bool copies_view; /* the sums may come as a view, and are then copied to the caller's memory */
@@ -82,6 +83,7 @@ static gf_code pull_prepare(struct link *link, struct request *request, gf_error
     op.rows = pull->rows;
     op.n_rows = pull->n_rows;
     op.blob = pull->blob.has_bytes ? &pull->blob : NULL;
+    op.piece = pull->piece.has_elements ? &pull->piece : nullptr;
     op.own_push = pull->own_push.has_round ? &pull->own_push : NULL;
     SET(&op, wait_ms, pull_wait_ms(pull, clock_now_ms()));
     if (link->traced && op.wait_ms > TRACED_WAIT_MS)
@@ -441,11 +443,14 @@ gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct pul
     pull->n = args->n_gradients;
     pull->no_wait = args->no_wait;
     pull->view = args->view ? view_new() : NULL;
-    pull->is_of_program = options.link == NULL && !options.is_chunk;
+    pull->is_of_program = options.link == NULL && !options.is_chunk && options.piece == NULL;
     pull->copies_view = (options.is_paired || pull->is_of_program) && !args->view &&
                         is_worth_a_view(args, options.is_chunk);
     if (options.blob != NULL)
         pull->blob = *options.blob;
+    if (options.piece != nullptr)
+        pull->piece = *options.piece;
+    pull->request.needs_pieces = options.piece != nullptr;
     request_begin(options.link != NULL ? options.link : client_link(client, args->job, args->part),
                   &pull->request, client_timeout_ms(client, args->timeout_ms));
     trace_request(&pull->request, "job %s, part '%s', round %" PRId64, args->job,

@@ -13,6 +13,7 @@ struct pull_options {
     /* For the elastic loop. The message is copied. NULL: none. */
     struct link *link; /* in place of the link that the name of the job gives */
     const Gradfold__V1__Blob *blob;
+    const Gradfold__V1__Piece *piece; /* for an export; copied. NULL: none */
 };
 
 /* Checks what needs no knowledge of the job. */

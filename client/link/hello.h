@@ -28,6 +28,7 @@ struct hello_answer {
     bool takes_goodbye;
     bool takes_weights;
     bool takes_shares;
+    bool takes_pieces;
     bool lossless; /* compressed or raw sections follow this answer: see lossless/sections.h */
 };
 

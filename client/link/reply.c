@@ -267,6 +267,8 @@ static void reply_dispatch(struct link *link, const Gradfold__V1__Response *resp
     gf_error status;
     if (response->result_case == GRADFOLD__V1__RESPONSE__RESULT_HEARTBEAT) {
         link_note_stall_reason(link, response->heartbeat->stall_reason);
+        if (response->heartbeat->has_advanced)
+            requests_renew(link);
         return;
     }
     struct request *request = link->greeting;

@@ -96,6 +96,7 @@ struct request {
     struct key_node by_id; /* entry in link.requests */
     uint64_t order; /* number of the submission: repeated requests keep their place in the queue */
     uint64_t begun_ms;
+    uint64_t renewed_ms;  /* when the timeout last began */
     uint64_t deadline_ms; /* NEVER: no deadline */
     struct heap_node deadline;
 
@@ -120,6 +121,7 @@ struct request {
     bool blocks_series;
     struct list blocker; /* with blocks_series: list entry in link.blockers */
     bool needs_weights;  /* a server without held weights would ignore fields of the request */
+    bool needs_pieces;   /* the same, for a server without Pull.piece */
 
     bool is_for_share; /* sets Request.spread */
 

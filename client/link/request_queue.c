@@ -17,7 +17,7 @@ void request_begin(struct link *link, struct request *request, uint32_t timeout_
     list_init(&request->open);
     request->link = link;
     request->id = atomic_fetch_add(&link->last_id, 1) + 1;
-    request->begun_ms = clock_now_ms();
+    request->begun_ms = request->renewed_ms = clock_now_ms();
     request->deadline_ms = clock_after(request->begun_ms, timeout_ms);
 }
 
@@ -186,6 +186,26 @@ static void request_expire(struct link *link, struct request *request, uint64_t 
                progress, now_ms - request->begun_ms, reason[0] != '\0' ? " (" : "", reason,
                reason[0] != '\0' ? ")" : "");
     request_done(request, &outcome);
+}
+
+static void renew_all(struct link *link, struct list *open, uint64_t now_ms)
+{
+    list_each (entry, open) {
+        struct request *request = list_entry(entry, struct request, open);
+        if (!heap_contains(&request->deadline))
+            continue;
+        heap_remove(&link->deadlines, &request->deadline);
+        request->deadline_ms += now_ms - request->renewed_ms;
+        request->renewed_ms = now_ms;
+        heap_insert(&link->deadlines, &request->deadline, request->deadline_ms);
+    }
+}
+
+void requests_renew(struct link *link)
+{
+    const uint64_t now_ms = clock_now_ms();
+    renew_all(link, &link->open_pulls, now_ms);
+    renew_all(link, &link->open_others, now_ms);
 }
 
 void requests_expire(struct link *link, uint64_t now_ms)

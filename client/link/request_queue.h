@@ -46,6 +46,9 @@ void link_note_stall_reason(struct link *link, const char *reason);
 /* The reason of link_note_stall_reason(), or "" if there is none or it is out of date. */
 const char *link_stall_reason(const struct link *link, uint64_t now_ms);
 
+/* What the server makes the requests wait for has advanced, so their timeouts begin anew. */
+void requests_renew(struct link *link);
+
 /* Notes requests whose deadline has passed. */
 void requests_expire(struct link *link, uint64_t now_ms);
 

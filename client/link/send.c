@@ -53,6 +53,12 @@ static gf_code send_check(const struct link *link, const struct request *request
     uint64_t header_max = link->server.max_header_bytes;
     uint64_t body_max = link->server.max_body_bytes;
     uint64_t header_bytes = request->head_bytes - FRAME_PREFIX_BYTES;
+    if (request->needs_pieces && !link->server.takes_pieces)
+        return report(
+            error, GF_INVALID_ARGUMENT,
+            "%s: the server %.100s is too old: it is gradfoldd %s. Upgrade the server, or "
+            "use its own gradfoldctl",
+            request->kind->what, link->text, link->server.version);
     if (request->needs_weights && !link->server.takes_weights)
         return report(error, GF_INVALID_ARGUMENT,
                       "%s: the server %.100s is too old to hold weights: it is gradfoldd %s. "

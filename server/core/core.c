@@ -26,6 +26,7 @@
 #include "core/rounds/recording.h"
 #include "core/rounds/round.h"
 #include "core/rounds/seats.h"
+#include "core/rounds/snapshots.h"
 #include "core/state.h"
 
 struct core *core_new(const struct core_config *config)
@@ -110,10 +111,21 @@ void peer_init(struct peer *peer)
     *peer = (struct peer){0};
     list_init(&peer->pulls);
     list_init(&peer->blob_pulls);
+    list_init(&peer->pieces);
     list_init(&peer->seats);
     list_init(&peer->intake.link);
     list_init(&peer->intake.wait);
     list_init(&peer->announcement.link);
+}
+
+uint64_t peer_advanced_ms(const struct peer *peer)
+{
+    uint64_t ms = peer->advanced_ms;
+    for (size_t i = 0; i < LIMIT_USED_JOBS && peer->jobs[i] != nullptr; i++)
+        ms = most(ms, peer->jobs[i]->advanced_ms);
+    list_each (link, &peer->pulls)
+        ms = most(ms, list_entry(link, struct pull, peer_link)->part->job->advanced_ms);
+    return ms;
 }
 
 /* -- A step -- */
@@ -159,7 +171,10 @@ static void handle_event(struct core *core, const struct event *event, struct up
         folds_on_folded(core, event, update);
         break;
     case EVENT_STORED:
-        folds_on_stored(core, event, update);
+        if (event->copy->pin != nullptr)
+            snapshot_on_stored(core, event->copy);
+        else
+            folds_on_stored(core, event, update);
         break;
     case EVENT_FETCHED:
         pull_on_fetched(core, update, event->fetch);
@@ -239,6 +254,8 @@ static uint64_t next_wake(const struct core *core, uint64_t now_ms)
         if (first != NULL && first->key < wake)
             wake = first->key;
     }
+    if (!list_empty(&core->waiting_jobs)) /* a stalled export may hold their memory */
+        wake = least(wake, now_ms + STALLED_EXPORT_MS);
     if (!list_empty(&core->ready_pulls) && wake > now_ms)
         return now_ms + 1; /* meanwhile, other clients are served */
     bool unfinished = !list_empty(&core->due_rounds) || !list_empty(&core->retired_rounds) ||
@@ -263,9 +280,10 @@ static void watch_jobs(struct core *core)
 uint64_t core_room_needed(const struct core *core, const struct event *event)
 {
     const struct part *part = NULL;
-    const struct batch *batch = event->kind == EVENT_FOLDED   ? event->task->batch
-                                : event->kind == EVENT_STORED ? event->copy->round->batch
-                                                              : NULL;
+    const struct round *stored = event->kind == EVENT_STORED ? event->copy->round : nullptr;
+    const struct batch *batch = event->kind == EVENT_FOLDED ? event->task->batch
+                                : stored != nullptr         ? stored->batch
+                                                            : nullptr;
     uint64_t bytes = RECORD_OWN_BYTES;
     if (event->kind == EVENT_BODY_COMPLETE && event->peer->intake.push->kind != PUSH_REPEAT) {
         part = event->peer->intake.push->part;
@@ -295,6 +313,13 @@ uint64_t core_room_needed(const struct core *core, const struct event *event)
     return part != NULL && is_recorded(core, part) ? core->kept_record_bytes + bytes : 0;
 }
 
+static bool store_lacks_space(const struct event *event)
+{
+    return event->store_is_full
+               ? !event->store_is_deleted
+               : event->kind == EVENT_BODY_COMPLETE && event->peer->intake.check.not_stored;
+}
+
 /* The phases of a step. Each one notes what later ones have to do: rounds that are due, and pushes
  * that wait for staging. */
 void core_step(struct core *core, const struct event *event, struct update *update)
@@ -303,6 +328,7 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     list_init(&update->actions);
     core->store_is_full = event->store_is_full;
     core->store_is_deleted = event->store_is_deleted;
+    core->store_room = event->store_room > 0 ? event->store_room : UINT64_MAX;
     core->now_ms = event->now_ms;
     core->steps++;
     if (has_leftovers(core))
@@ -326,7 +352,10 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     interrupted_expire(core, event->now_ms);
     if (event->now_ms >= disputes_wake_ms(core))
         disputes_decide(core, update);
+    const bool lacks_space = store_lacks_space(event);
     handle_event(core, event, update);
+    if (lacks_space)
+        snapshots_make_room(core, update);
     folds_start_due(core, update, event->now_ms);
     wake_changed_jobs(core);
     claims_serve(core, update);

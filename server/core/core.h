@@ -156,10 +156,12 @@ struct action {
     };
 };
 
-/* The sums of a round that is closed when the store has a copy. */
+/* The sums of a round that is closed when the store has a copy, or a pinned version of weights. */
 struct sums_copy {
     struct action action; /* ACTION_STORE or ACTION_STORE_AHEAD */
-    struct round *round;
+    struct round *round;  /* NULL: the copy has a pin */
+    struct pin *pin; /* not NULL: the store gets the bytes from pin_read(), and not from `data` */
+    uint64_t snapshot_of; /* the id of the part whose weights these are; 0: they are sums */
     const unsigned char *data;
     uint64_t bytes;
     uint64_t ready;                 /* the fold has ended for so many bytes of `data` */
@@ -309,6 +311,9 @@ struct peer {
     bool reads_only;         /* the client's token does not allow pushes */
     bool is_no_admin;        /* the client's token does not allow the deletion of jobs */
     bool has_loaded_weights; /* the peer is or was part.loader */
+    bool has_exported;       /* the peer is or was part.exporter */
+    struct list pieces;      /* struct pulled_copy.of_peer: at most one, until it is sent */
+    uint64_t advanced_ms;    /* when the export for which this peer's waits has last advanced */
     struct list pulls;       /* struct pull.peer_link: the pulls that wait */
     unsigned n_pulls;
     struct list
@@ -335,6 +340,9 @@ static inline uint32_t peer_client(const struct peer *peer)
 
 void peer_init(struct peer *peer);
 
+/* When a reader of weights for which the peer may wait has last advanced. 0: never. */
+uint64_t peer_advanced_ms(const struct peer *peer);
+
 /* -- Events -- */
 
 struct event {
@@ -342,6 +350,7 @@ struct event {
     uint64_t now_ms;       /* time of the event, on a monotonic clock */
     bool store_is_full;    /* the store has less free space than core_room_needed() */
     bool store_is_deleted; /* the reason for store_is_full is that the directory is gone */
+    uint64_t store_room;   /* bytes that the store has free for tensors; 0: unknown */
     struct peer *peer;
     uint64_t request_id;
     uint64_t uid; /* the request's job must have the part with this uid; 0: any job of its name */

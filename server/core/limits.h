@@ -49,6 +49,8 @@ enum {
     LIMIT_CLOSING_ROUNDS = 256,
     LIMIT_RETAINED_WORKERS = 32 * LIMIT_WORLD_SIZE, /* upper limit of retain_rounds × world_size */
     LIMIT_DISPLACED_PUSHES = 1024,                  /* of a part: see core/rounds/last_pushes.h */
+    LIMIT_PIECE_BYTES = 4 << 20,      /* of one pull of an export, for the same reason as below */
+    STALLED_EXPORT_MS = 10 * 1000,    /* see core/requests/exports.h */
     LIMIT_INITIAL_BYTES = 4 << 20,    /* of one push, which is copied with the core's mutex held */
     LIMIT_PUSHED_IDS = (1 << 24) - 1, /* of one contribution to a table */
     LIMIT_PULLED_IDS = 500 * 1000,    /* of one pull, whose header has them */

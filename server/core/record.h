@@ -15,8 +15,9 @@
  *   - records of deleted parts and of retired rounds are omitted. A round is retired when
  *     retain_rounds newer ones are closed. But the final pushes that core/rounds/last_pushes.h
  *     describes are kept, in whichever round they were;
- *   - with weights, the sums are a snapshot. Rounds are retired only when one is stored, and only
- *     the pushes behind the newest one have bodies;
+ *   - with weights, the sums are a snapshot. A SNAPSHOT takes the place of the SUMS of its round.
+ *     Rounds are retired only when one is stored. Only the newest one has its bytes, and only the
+ *     pushes behind it have bodies;
  *   - only the newest closed round of a part has its residuals;
  *   - only the newest RESERVATION of a part is needed, and the newest of its ENDED and RESUMED;
  *   - only the newest ELASTIC_JOB of a part is needed, with the blobs that it keeps and later ones;
@@ -128,6 +129,7 @@ enum record_kind {      /* the numbers are part of the format of the log */
     RECORD_ELASTIC_JOB, /* the plan or the checkpoint of an elastic job has changed */
     RECORD_TOMBSTONE,   /* a run has ended; `round` is the slot of the tombstone, and `part` is 0 */
     RECORD_RENAMED,     /* the job, which has only this part, has a new name */
+    RECORD_SNAPSHOT,    /* the weights after an earlier round, with the fields of SUMS */
 };
 
 /* True for the kinds that have the fields of a push. */
@@ -145,6 +147,7 @@ struct record {
         struct { /* the fields of RECORD_PART */
             const struct part_spec *spec;
             uint64_t uid;
+            uint64_t snapshot_bytes; /* the size of the part's weights, for the store; 0: none */
         };
         struct reservation reservation; /* the field of RECORD_RESERVATION */
         struct elastic_change elastic;  /* the field of RECORD_ELASTIC_JOB */
@@ -171,8 +174,15 @@ struct record {
             uint64_t first_round; /* the oldest round that the store must keep; 0: as before */
             bool needed;          /* the sums must be stored: the bodies cannot give them again */
             bool replace_pushes;  /* the store keeps the sums, and drops the round's bodies */
+            bool is_snapshot;     /* the sums replace all earlier pushes and snapshots */
             const struct stored_body *stored; /* sums_copy.stored; NULL: none */
             bool fold_again; /* tells core_restore() that the pushes of the round have bodies */
         } sums;              /* RESIDUALS: only data, bytes and stored */
     };
 };
+
+static inline bool record_is_snapshot(const struct record *record)
+{
+    return (record->kind == RECORD_SUMS || record->kind == RECORD_SNAPSHOT) &&
+           record->sums.is_snapshot;
+}

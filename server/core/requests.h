@@ -212,6 +212,12 @@ struct pull_offer {
     struct own_push own;
     const struct row_ids *rows;
     size_t n_rows;
+    struct { /* the message Piece */
+        bool exists;
+        bool begins;
+        uint64_t first_element;
+        uint64_t elements;
+    } piece;
 };
 
 struct close_offer {

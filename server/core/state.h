@@ -77,6 +77,7 @@ struct core {
 
     bool store_is_full;    /* event.store_is_full of this step */
     bool store_is_deleted; /* event.store_is_deleted of this step */
+    uint64_t store_room;   /* event.store_room of this step; UINT64_MAX: unknown */
     bool is_just_restored; /* the next step is the first after core_end_restore() */
     bool stopping;
     unsigned closing;        /* number of rounds that are closing */

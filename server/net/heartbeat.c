@@ -8,7 +8,8 @@
  * An elastic worker also gets heartbeats while it computes. A proxy would otherwise close its idle
  * connection, and the server would take the worker for lost. Other clients just connect again.
  *
- * While the state directory is full, heartbeats say so, because replies may have to wait for it. */
+ * While the state directory is full, heartbeats say so, because replies may have to wait for it.
+ * While a job waits for a snapshot or an export that advances, each sweep tells its clients. */
 #include <netinet/in.h>
 #include <netinet/tcp.h>
 #include <poll.h>
@@ -18,6 +19,7 @@
 
 enum {
     HEARTBEAT_MS_MAX = 3000,
+    ADVANCED_MS = 1000,  /* progress is news for so long, which covers several sweeps */
     KERNEL_TICK_MS = 10, /* the coarsest clock by which TCP tells the age of an acknowledgement */
     LOSS_TIMEOUTS = 4,   /* TCP notices a loss within so many retransmission timeouts */
     HEARTBEATS_PER_IDLE = 2 /* two sweeps of net.c for each heartbeat */
@@ -43,8 +45,16 @@ static bool needs_heartbeats(struct connection *c)
     return waits || is_worker || sender_held(&c->sender);
 }
 
+static bool has_advanced(struct connection *c, uint64_t now_ms)
+{
+    uv_mutex_lock(c->net->config.mutex);
+    const uint64_t advanced_ms = peer_advanced_ms(&c->peer);
+    uv_mutex_unlock(c->net->config.mutex);
+    return advanced_ms > 0 && advanced_ms + ADVANCED_MS > now_ms;
+}
+
 /* The heartbeat is sent first, because the other responses may wait for a disk. */
-static void heartbeat_send(struct connection *c, uint64_t now_ms)
+static void heartbeat_send(struct connection *c, uint64_t now_ms, bool is_advancing)
 {
     const _Atomic uint64_t *full_until_ms = c->net->config.store_full_until_ms;
     const bool is_full = full_until_ms && now_ms < atomic_load(full_until_ms);
@@ -52,7 +62,7 @@ static void heartbeat_send(struct connection *c, uint64_t now_ms)
     struct encoded parts;
     struct error stall_reason;
     send_queue_init(&queue, c->net->config.headers);
-    encode_heartbeat(&parts, is_full ? RECORD_STORE_IS_FULL : NULL);
+    encode_heartbeat(&parts, is_full ? RECORD_STORE_IS_FULL : NULL, is_advancing);
     if (send_queue_add(&queue, &parts.response, NULL, 0, NO_DESCRIPTOR, &stall_reason) != CODE_OK)
         return;
     send_queue_move(&queue, &c->sender.queue);
@@ -62,13 +72,17 @@ static void heartbeat_send(struct connection *c, uint64_t now_ms)
 
 void heartbeat_sweep(struct connection *c, uint64_t now_ms)
 {
+    const bool free = sender_idle(&c->sender) || sender_held(&c->sender);
+    if (c->takes_heartbeats && free && c->state == CONNECTION_OPEN && has_advanced(c, now_ms)) {
+        heartbeat_send(c, now_ms, true);
+        return;
+    }
     bool moves = c->sender.sent != c->silence.bytes;
     if (!c->takes_heartbeats || (!moves && now_ms - c->silence.since_ms < heartbeat_ms(c) / 2))
         return;
     c->silence = (struct pace){now_ms, c->sender.sent};
-    bool free = sender_idle(&c->sender) || sender_held(&c->sender);
     if (!moves && free && c->state == CONNECTION_OPEN && needs_heartbeats(c))
-        heartbeat_send(c, now_ms);
+        heartbeat_send(c, now_ms, false);
 }
 
 /* -- Does a client still answer? -- */
@@ -100,7 +114,7 @@ void heartbeat_probe(struct connection *c, uint64_t now_ms)
     if (c->probed_ms == 0 && atomic_exchange(&c->is_doubted, false)) {
         c->probed_ms = now_ms;
         if (c->takes_heartbeats && (sender_idle(&c->sender) || sender_held(&c->sender)))
-            heartbeat_send(c, now_ms);
+            heartbeat_send(c, now_ms, false);
     } else if (c->probed_ms > 0 && has_answered_within(c, now_ms - c->probed_ms)) {
         c->probed_ms = 0;
         connection_submit(c, &(struct event){.kind = EVENT_PEER_ANSWERS, .peer = &c->peer});

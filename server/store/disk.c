@@ -147,3 +147,8 @@ void disk_punch(struct disk *d, enum disk_file file, uint64_t at, uint64_t bytes
     (void)!fallocate(d->files[file], FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, (off_t)at,
                      (off_t)bytes);
 }
+
+void disk_allocate(struct disk *d, enum disk_file file, uint64_t at, uint64_t bytes)
+{
+    (void)!fallocate(d->files[file], 0, (off_t)at, (off_t)bytes);
+}

@@ -51,3 +51,6 @@ void disk_trim(struct disk *disk, enum disk_file file, uint64_t bytes);
 
 /* Frees the space of a range of the file. A failure only wastes space. */
 void disk_punch(struct disk *disk, enum disk_file file, uint64_t at, uint64_t bytes);
+
+/* Takes space for a range of the file, and keeps its bytes. After a failure, writes may lack space. */
+void disk_allocate(struct disk *disk, enum disk_file file, uint64_t at, uint64_t bytes);

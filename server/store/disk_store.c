@@ -17,6 +17,9 @@
  *    is durable. Residuals are kept until the next round is closed, and the blobs of checkpoints
  *    until a record of their elastic job does not keep them. The core has no copy of these blobs,
  *    so tasks read them for each pull.
+ *    A part with weights has two *slots*, for its snapshot and for the next one. Their space is
+ *    taken at the part's creation, so a full disk cannot prevent the snapshot that frees pushes.
+ *    Gaps go back to the file system when a part is deleted, or if the disk has little space.
  * 6. If the log has grown, its copy is compacted, and written to a new file that
  *    replaces the old one. A restart does that, too. The first record of a later format also
  *    needs a new file, and all replies wait until there is space for that.
@@ -45,13 +48,15 @@
 
 #include "base/body_hash.h"
 #include "core/restore.h"
+#include "core/rounds/pins.h"
 #include "memory/pool.h"
+#include "store/ranges.h"
 
 enum {
     PART_LISTS = 64,
     SMALL_BYTES_MAX = 64 * 1024,
     SHORT_SUMS_PIECES = 2, /* sums with fewer bytes than so many pieces are short */
-    SCATTER = 2            /* the file of bodies may be so much longer than the bodies */
+    ALLOCATED_PIECES = 16  /* of one task, which keeps other writes waiting */
 };
 
 /* The copy of the log is in memory. Jobs reserve that for their lists, so these fit, up to 2 GiB.
@@ -73,20 +78,26 @@ struct disk_store_sizes disk_store_sizes_for(uint64_t memory_bytes)
 /* A range of the file `tensors`: a body, or the sums or residuals of a round. */
 struct disk_body {
     struct stored_body stored; /* first: intake.stored and sums_copy.stored point here */
-    struct list place;         /* disk_store.bodies */
+    struct range range;        /* at stored.offset, with `length` in whole blocks */
     struct list list;          /* disk_store.queue, .parts[] or .over */
-    uint64_t bytes;            /* size of the range: `length` in whole blocks */
     uint64_t part;             /* id of the body's part; 0: no record names the body yet */
     uint64_t round;
     enum record_kind kind; /* kind of the record that names the body */
     /* The body's memory is not aligned, and ends before its last block does. */
     bool is_small;
+    bool is_snapshot;    /* the body is a slot, or was one until its part was deleted */
     uint64_t over_after; /* the range is free when this batch is durable */
+
+    uint64_t owner;             /* id of the part whose slot this is; 0: it is no slot */
+    struct list of_slots;       /* disk_store.slots */
+    struct list of_unallocated; /* disk_store.unallocated */
+    uint64_t allocated;         /* bytes of the range for which tasks have taken space */
 
     /* While the body is being written. */
     struct peer *peer;      /* NULL: the push counts or was dropped, or these are sums */
     struct sums_copy *copy; /* NULL: this is a body */
     const unsigned char *data;
+    unsigned char *piece; /* in place of `data`, for the one task that reads copy->pin; owned */
     uint64_t length;
     uint64_t arrived; /* bytes that may be written */
     uint64_t begun;   /* bytes of the body that were handed to write tasks */
@@ -106,9 +117,15 @@ struct disk_store {
     bool refused;          /* a step has found no room since the last batch */
     bool has_damaged_body; /* a restart cannot read a body */
 
-    struct list bodies; /* struct disk_body.place, ascending */
-    struct list *next;  /* the place in `bodies` where the search for space begins */
-    uint64_t body_bytes;
+    struct ranges ranges;
+    struct list slots;          /* struct disk_body.of_slots */
+    struct list unallocated;    /* struct disk_body.of_unallocated: slots that need space */
+    uint64_t unallocated_bytes; /* how much they need */
+    uint64_t free_bytes;        /* of the file system, when it was last asked */
+    uint64_t over_bytes;        /* of the bodies in `over` that are no slots */
+    uint64_t unswept_bytes;     /* of the bodies that the present sweeps free */
+    bool changes_space;         /* a task allocates or punches now */
+
     struct list queue;             /* bodies with a piece to write */
     struct list parts[PART_LISTS]; /* bodies of accepted pushes, in this order */
     struct list over;              /* bodies whose space is free after a batch */
@@ -123,6 +140,8 @@ struct disk_store {
     bool compacts;             /* the next batch begins a new log */
     uint32_t format;           /* the oldest format that allows all new records */
     bool has_bodies;           /* the next batch names new bodies */
+    bool has_snapshot;         /* the next batch frees a slot, so it does not wait for a reply */
+    uint64_t deleting_batch;   /* the last one that deletes a part */
     bool can_shrink;           /* a round was closed or a part deleted since the last compaction */
     uint64_t compact_at;       /* length of the file at which the log is compacted */
     uint64_t compact_early_at; /* replaces compact_at if the disk has little space */
@@ -158,64 +177,62 @@ static struct disk_body *disk_body_of(const struct stored_body *stored)
     return (struct disk_body *)(uintptr_t)stored;
 }
 
-static struct disk_body *body_at(struct list *place)
-{
-    return list_entry(place, struct disk_body, place);
-}
-
-/* Where the space behind the body begins. 0: `place` is the head of the list. */
-static uint64_t end_of(const struct disk_store *w, struct list *place)
-{
-    return place == &w->bodies ? 0 : body_at(place)->stored.offset + body_at(place)->bytes;
-}
-
-/* Inserts the body in front of `after` if there is space. */
-static bool body_fits(struct disk_store *w, struct disk_body *body, struct list *after)
-{
-    uint64_t from = end_of(w, after->prev);
-    uint64_t to = after == &w->bodies ? UINT64_MAX : body_at(after)->stored.offset;
-    if (to - from < body->bytes)
-        return false;
-    body->stored.offset = from;
-    list_append(after, &body->place);
-    w->next = &body->place;
-    w->body_bytes += body->bytes;
-    return true;
-}
-
-/* Bodies come and go in about the same order. So the space behind the newest one is likely to be
- * free, and the search is short. */
 static void place_body(struct disk_store *w, struct disk_body *body)
 {
-    uint64_t end = end_of(w, w->bodies.prev);
-    struct list *after = w->next == &w->bodies ? w->bodies.next : w->next->next;
-    while (after != &w->bodies && !body_fits(w, body, after))
-        after = after->next;
-    if (!list_empty(&body->place))
-        return;
-    bool scattered = end + body->bytes > SCATTER * (w->body_bytes + body->bytes);
-    after = scattered ? w->bodies.next : &w->bodies;
-    while (!body_fits(w, body, after))
-        after = after->next;
+    ranges_place(&w->ranges, &body->range);
+    body->stored.offset = body->range.offset;
+}
+
+static void end_slot(struct disk_store *w, struct disk_body *body)
+{
+    if (!list_empty(&body->of_unallocated))
+        w->unallocated_bytes -= body->range.bytes - body->allocated;
+    list_remove(&body->of_unallocated);
+    list_remove(&body->of_slots);
+    body->owner = 0;
 }
 
 static void free_body(struct disk_store *w, struct disk_body *body)
 {
-    if (w->next == &body->place)
-        w->next = body->place.prev;
-    w->body_bytes -= body->bytes;
-    list_remove(&body->place);
+    end_slot(w, body);
+    ranges_remove(&w->ranges, &body->range);
     list_remove(&body->list);
+    free(body->piece);
     free(body);
 }
 
-/* The body is obsolete. Its space stays in the file for the next body, unless the file is longer
- * than the disk has room: otherwise a client could fill the disk with gaps that no body fits. */
-static void release_body(struct disk_store *w, struct disk_body *body)
+/* Does the disk have less room than the file is long? Then gaps do not stay in the file for later
+ * bodies: a client could fill the disk with gaps that no body fits. */
+static bool space_is_short(struct disk_store *w)
 {
-    if (disk_free_bytes(w->disk) < disk_bytes(w->disk, DISK_TENSORS))
-        disk_punch(w->disk, DISK_TENSORS, body->stored.offset, body->bytes);
+    w->free_bytes = disk_free_bytes(w->disk);
+    return w->free_bytes < disk_bytes(w->disk, DISK_TENSORS);
+}
+
+/* The body is obsolete. sweeps: its space goes back to the file system. */
+static void release_body(struct disk_store *w, struct disk_body *body, bool sweeps)
+{
+    if (sweeps) {
+        ranges_sweep(&w->ranges, body->range.offset, body->range.bytes);
+        w->unswept_bytes += body->range.bytes;
+    }
     free_body(w, body);
+}
+
+static void sweep_file(struct disk_store *w)
+{
+    ranges_sweep(&w->ranges, 0, disk_bytes(w->disk, DISK_TENSORS));
+}
+
+uint64_t disk_store_room(struct store *store, bool measures)
+{
+    struct disk_store *w = on_disk(store);
+    if (measures)
+        w->free_bytes = disk_free_bytes(w->disk);
+    if (w->free_bytes == UINT64_MAX)
+        return 0;
+    const uint64_t bytes = w->free_bytes + w->over_bytes + w->unswept_bytes;
+    return bytes > w->unallocated_bytes ? bytes - w->unallocated_bytes : 1;
 }
 
 static struct disk_body *body_new(const struct disk_store *w, uint64_t length)
@@ -223,12 +240,57 @@ static struct disk_body *body_new(const struct disk_store *w, uint64_t length)
     struct disk_body *body = calloc(1, sizeof *body);
     if (body == NULL)
         return NULL;
-    list_init(&body->place);
+    list_init(&body->range.place);
+    list_init(&body->of_slots);
+    list_init(&body->of_unallocated);
     list_init(&body->list);
     body->length = length;
     body->is_small = length < w->sizes.body_min;
-    body->bytes = (length + w->sizes.block - 1) / w->sizes.block * w->sizes.block;
+    body->range.bytes = roundup(length, w->sizes.block);
     return body;
+}
+
+/* -- Slots -- */
+
+static bool disk_has_space(struct disk_store *w, uint64_t bytes)
+{
+    const uint64_t room = disk_store_room(&w->store, true);
+    return room == 0 || room >= bytes;
+}
+
+static void begin_slot(struct disk_store *w, struct disk_body *body, uint64_t owner)
+{
+    body->owner = owner;
+    body->is_snapshot = true;
+    list_append(&w->slots, &body->of_slots);
+}
+
+/* If the disk is too full, the slot has only the space that its range has in the file already.
+ * NULL: no memory. */
+static struct disk_body *slot_new(struct disk_store *w, uint64_t owner, uint64_t length)
+{
+    struct disk_body *body = body_new(w, length);
+    if (body == nullptr)
+        return nullptr;
+    w->ranges.next = &w->ranges.all; /* the first gap that fits may be an earlier server's slot */
+    place_body(w, body);
+    begin_slot(w, body, owner);
+    if (disk_has_space(w, body->range.bytes)) {
+        list_append(&w->unallocated, &body->of_unallocated);
+        w->unallocated_bytes += body->range.bytes;
+    }
+    return body;
+}
+
+/* The slot for the next snapshot. It can still be in w->over. NULL: there is no space or memory. */
+static struct disk_body *unused_slot(struct disk_store *w, uint64_t owner, uint64_t length)
+{
+    list_each (link, &w->slots) {
+        struct disk_body *body = list_entry(link, struct disk_body, of_slots);
+        if (body->owner == owner && body->part == 0 && body->copy == nullptr)
+            return body;
+    }
+    return disk_has_space(w, length) ? slot_new(w, owner, length) : nullptr;
 }
 
 /* -- Bodies that arrive -- */
@@ -236,6 +298,7 @@ static struct disk_body *body_new(const struct disk_store *w, uint64_t length)
 static bool has_piece(const struct disk_store *w, const struct disk_body *body)
 {
     return !body->full && body->arrived > body->begun &&
+           (body->piece == nullptr || body->running == 0) &&
            (body->arrived == body->length || body->arrived - body->begun >= w->sizes.piece);
 }
 
@@ -294,25 +357,48 @@ void disk_store_forget_body(struct store *store, struct peer *peer)
         return;
     must(body->running == 0);
     peer->intake.stored = NULL;
-    release_body(w, body);
+    release_body(w, body, space_is_short(w));
 }
 
 /* -- Sums that cannot be folded again -- */
+
+/* Both logs need space until the new one is durable, and bodies may come meanwhile. */
+static bool new_log_fits(const struct disk_store *w, const struct state_log *copy)
+{
+    return disk_free_bytes(w->disk) / 2 > copy->head->end + w->sizes.ahead;
+}
+
+/* NULL: there is no space or memory. */
+static struct disk_body *begin_snapshot(struct disk_store *w, const struct sums_copy *copy)
+{
+    if (!state_log_takes_snapshots(&w->copy) && !new_log_fits(w, &w->copy))
+        return nullptr; /* all replies would wait for the space of a log with the later format */
+    struct disk_body *body = unused_slot(w, copy->snapshot_of, copy->bytes);
+    if (body == nullptr)
+        return nullptr;
+    body->stored.hash = body->arrived = body->begun = 0;
+    if (copy->pin == nullptr)
+        return body;
+    body->piece =
+        aligned_alloc(DISK_BLOCK, roundup(MIN(w->sizes.piece, copy->bytes), (size_t)DISK_BLOCK));
+    return body->piece != nullptr ? body : nullptr;
+}
 
 /* Returns NULL if the bytes go to the log, or if copy->failed is set. */
 static struct stored_body *begin_copy(struct disk_store *w, struct sums_copy *copy,
                                       const unsigned char *data, uint64_t bytes)
 {
-    if (bytes < w->sizes.body_min)
+    if (bytes == 0 || (bytes < w->sizes.body_min && copy->pin == nullptr))
         return NULL;
-    struct disk_body *body = body_new(w, bytes);
+    struct disk_body *body = copy->snapshot_of != 0 ? begin_snapshot(w, copy) : body_new(w, bytes);
     copy->failed |= body == NULL;
     if (body == NULL)
         return NULL;
     body->copy = copy;
     body->data = data;
     copy->unwritten++;
-    place_body(w, body);
+    if (body->owner == 0)
+        place_body(w, body);
     return &body->stored;
 }
 
@@ -344,11 +430,13 @@ bool disk_store_keep_sums(struct store *store, struct sums_copy *copy)
     return --copy->unwritten == 0;
 }
 
+/* A slot that has failed is given up, so that its next snapshot begins only if there is space. */
 static void forget_copy(struct store *store, struct stored_body *stored)
 {
+    struct disk_store *w = on_disk(store);
     struct disk_body *body = disk_body_of(stored);
-    if (body != NULL && body->part == 0)
-        release_body(on_disk(store), body);
+    if (body != nullptr && body->copy != nullptr)
+        release_body(w, body, body->is_snapshot || space_is_short(w));
 }
 
 void disk_store_forget_sums(struct store *store, struct stored_sums stored)
@@ -374,13 +462,17 @@ static void take_over_body(struct disk_store *w, const struct record *record)
     struct disk_body *body = NULL;
     if (record_kind_has_body(record->kind) && record->push.n_terms > 0)
         body = disk_body_of(record->push.stored);
-    else if (record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS)
+    else if (record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS ||
+             record->kind == RECORD_SNAPSHOT)
         body = disk_body_of(record->sums.stored);
     if (body == NULL)
         return;
     if (body->peer != NULL)
         body->peer->intake.stored = NULL;
     body->peer = NULL;
+    body->copy = nullptr;
+    free(body->piece);
+    body->piece = nullptr;
     name_body(w, record, body);
     w->has_bodies = true;
 }
@@ -391,6 +483,31 @@ static void end_body(struct disk_store *w, struct disk_body *body)
     list_remove(&body->list);
     body->over_after = w->batches + 1;
     list_append(&w->over, &body->list);
+    body->part = 0;
+    w->over_bytes += body->owner == 0 ? body->range.bytes : 0;
+}
+
+/* A slot with a snapshot ends with the other bodies, and one that is being written with its copy. */
+static void end_slots(struct disk_store *w, uint64_t part)
+{
+    list_each (link, &w->slots) {
+        struct disk_body *body = list_entry(link, struct disk_body, of_slots);
+        if (body->owner != part)
+            continue;
+        end_slot(w, body);
+        if (body->part == 0 && body->copy == nullptr)
+            end_body(w, body);
+    }
+}
+
+static void note_part(struct disk_store *w, const struct record *record)
+{
+    for (unsigned i = 0; record->kind == RECORD_PART && record->snapshot_bytes > 0 && i < 2; i++)
+        slot_new(w, record->part, record->snapshot_bytes);
+    if (record->kind != RECORD_GONE)
+        return;
+    end_slots(w, record->part);
+    w->deleting_batch = w->batches + 1;
 }
 
 /* The rounds of the part before this one do not need their bodies, or only their residuals. */
@@ -447,7 +564,11 @@ bool disk_store_write(struct store *store, const struct list *records)
     state_log_commit(&w->copy, &room);
     list_each (link, records) {
         const struct record *record = list_entry(link, struct record, link);
+        note_part(w, record);
+        if (record_is_snapshot(record))
+            end_bodies(w, record->part, record->round + 1, false);
         take_over_body(w, record);
+        w->has_snapshot |= record->kind == RECORD_SNAPSHOT;
         w->format = MAX(w->format, state_log_format_of(record));
         if (record->kind == RECORD_SUMS && record->sums.replace_pushes)
             end_pushes(w, record->part, record->round);
@@ -460,21 +581,15 @@ bool disk_store_write(struct store *store, const struct list *records)
         else if (record->kind == RECORD_ELASTIC_JOB)
             end_blobs(w, record);
         w->can_shrink |= record->kind == RECORD_SUMS || record->kind == RECORD_GONE ||
-                         record->kind == RECORD_ELASTIC_JOB;
+                         record->kind == RECORD_ELASTIC_JOB || record->kind == RECORD_SNAPSHOT;
         /* Without this record, a restart folds the round again. So no reply has to wait for it. */
-        if (record->kind != RECORD_SUMS || record->sums.needed)
+        if (record->kind == RECORD_SUMS ? record->sums.needed : record->kind != RECORD_SNAPSHOT)
             w->progress.needed = w->batches + 1;
     }
     return true;
 }
 
 /* -- Tasks -- */
-
-/* Both logs need space until the new one is durable, and bodies may come meanwhile. */
-static bool new_log_fits(const struct disk_store *w, const struct state_log *copy)
-{
-    return disk_free_bytes(w->disk) / 2 > copy->head->end + w->sizes.ahead;
-}
 
 /* Removes the obsolete entries from the log in memory. */
 static bool compact_copy(struct disk_store *w, struct state_log *old, struct error *error)
@@ -526,7 +641,7 @@ static bool has_upkeep(const struct disk_store *w)
 {
     /* The disk may have more space now. */
     const bool look_again = w->refused && (w->almost_full || w->can_shrink);
-    return !w->writing && (w->compacts || look_again);
+    return !w->writing && (w->compacts || look_again || w->has_snapshot);
 }
 
 static bool has_batch(const struct disk_store *w)
@@ -539,6 +654,11 @@ static bool has_body_task(const struct disk_store *w)
     return !list_empty(&w->queue) || !list_empty(&w->fetches);
 }
 
+static bool has_space_task(const struct disk_store *w)
+{
+    return !w->changes_space && (!ranges_are_swept(&w->ranges) || !list_empty(&w->unallocated));
+}
+
 void disk_store_fetch(struct store *store, struct blob_fetch *fetch)
 {
     list_append(&on_disk(store)->fetches, &fetch->action.link);
@@ -546,12 +666,13 @@ void disk_store_fetch(struct store *store, struct blob_fetch *fetch)
 
 bool disk_store_has_urgent_task(struct store *store)
 {
-    return has_upkeep(on_disk(store)) || has_body_task(on_disk(store));
+    const struct disk_store *w = on_disk(store);
+    return has_upkeep(w) || has_body_task(w) || has_space_task(w);
 }
 
 bool disk_store_has_task(struct store *store)
 {
-    return has_batch(on_disk(store)) || has_body_task(on_disk(store));
+    return has_batch(on_disk(store)) || disk_store_has_urgent_task(store);
 }
 
 static bool take_batch(struct disk_store *w, struct disk_task *task)
@@ -572,20 +693,22 @@ static bool take_batch(struct disk_store *w, struct disk_task *task)
                                .compacts = w->compacts,
                                .has_bodies = w->has_bodies};
     w->writing = true;
-    w->compacts = w->has_bodies = w->refused = false;
+    w->compacts = w->has_bodies = w->has_snapshot = w->refused = false;
     return true;
 }
 
 static void take_piece(struct disk_store *w, struct disk_body *body, struct disk_task *task)
 {
     uint64_t left = body->arrived - body->begun;
-    *task = (struct disk_task){.store = w,
-                               .body = body,
-                               .is_small = body->is_small,
-                               .data = body->data + body->begun,
-                               .bytes = left < w->sizes.piece ? left : w->sizes.piece,
-                               .number = body->begun / w->sizes.piece,
-                               .at = body->stored.offset + body->begun};
+    *task =
+        (struct disk_task){.store = w,
+                           .kind = TASK_PIECE,
+                           .body = body,
+                           .is_small = body->is_small,
+                           .data = body->piece != nullptr ? body->piece : body->data + body->begun,
+                           .bytes = left < w->sizes.piece ? left : w->sizes.piece,
+                           .number = body->begun / w->sizes.piece,
+                           .at = body->stored.offset + body->begun};
     body->begun += task->bytes;
     body->running++;
     list_remove(&body->list);
@@ -593,10 +716,49 @@ static void take_piece(struct disk_store *w, struct disk_body *body, struct disk
         list_append(&w->queue, &body->list); /* the other bodies come first */
 }
 
+static void trim_bodies(struct disk_store *w)
+{
+    disk_trim(w->disk, DISK_TENSORS, ranges_end(&w->ranges));
+}
+
+/* Sweeps come first, because a new slot may need their space. */
+static bool take_space_task(struct disk_store *w, struct disk_task *task)
+{
+    if (!has_space_task(w))
+        return false;
+    if (!ranges_are_swept(&w->ranges)) {
+        const struct range *gap = &w->ranges.gap;
+        w->changes_space = ranges_next_gap(&w->ranges);
+        *task = (struct disk_task){
+            .store = w, .kind = TASK_PUNCH, .at = gap->offset, .bytes = gap->bytes};
+        if (w->changes_space)
+            return true;
+        trim_bodies(w);
+        w->free_bytes = disk_free_bytes(w->disk);
+        w->unswept_bytes = 0;
+    }
+    if (list_empty(&w->unallocated))
+        return false;
+    struct disk_body *slot = list_entry(w->unallocated.next, struct disk_body, of_unallocated);
+    const uint64_t bytes =
+        MIN(slot->range.bytes - slot->allocated, ALLOCATED_PIECES * w->sizes.piece);
+    *task = (struct disk_task){.store = w,
+                               .kind = TASK_ALLOCATE,
+                               .at = slot->range.offset + slot->allocated,
+                               .bytes = bytes};
+    slot->allocated += bytes;
+    w->unallocated_bytes -= bytes;
+    if (slot->allocated == slot->range.bytes)
+        list_remove(&slot->of_unallocated);
+    return w->changes_space = true;
+}
+
 bool disk_store_take_task(struct store *store, struct disk_task *task)
 {
     struct disk_store *w = on_disk(store);
     struct list *first = list_first(&w->queue);
+    if (take_space_task(w, task)) /* a batch may need the space of a sweep */
+        return true;
     /* On a full disk, a body finds out that it must be refused. */
     if ((!w->full || !has_body_task(w)) && take_batch(w, task))
         return true;
@@ -604,8 +766,8 @@ bool disk_store_take_task(struct store *store, struct disk_task *task)
     w->has_just_fetched = fetch != NULL && (first == NULL || !w->has_just_fetched);
     if (w->has_just_fetched) {
         list_remove(fetch);
-        *task =
-            (struct disk_task){.store = w, .fetch = list_entry(fetch, struct action, link)->fetch};
+        *task = (struct disk_task){
+            .store = w, .kind = TASK_FETCH, .fetch = list_entry(fetch, struct action, link)->fetch};
         return true;
     }
     if (first == NULL)
@@ -643,7 +805,8 @@ bool disk_store_take_short_sums(struct store *store, struct disk_task *task)
     if (list_empty(&w->queue))
         return false;
     struct disk_body *body = list_entry(w->queue.prev, struct disk_body, list);
-    if (body->copy == NULL || body->length >= SHORT_SUMS_PIECES * w->sizes.piece)
+    if (body->copy == NULL || body->piece != nullptr ||
+        body->length >= SHORT_SUMS_PIECES * w->sizes.piece)
         return false;
     take_piece(w, body, task);
     return true;
@@ -695,22 +858,17 @@ static int read_range(const struct disk_store *w, struct stored_body stored, uin
     return hash == stored.hash ? 0 : EBADMSG;
 }
 
-void disk_task_run(struct disk_task *task)
+static void write_piece(struct disk_task *task)
 {
     const struct disk_store *w = task->store;
-    uint64_t block = w->sizes.block;
-    struct blob_fetch *fetch = task->fetch;
-    if (fetch != NULL) {
-        fetch->error = read_range(w, fetch->stored, fetch->bytes, fetch->data);
-        return;
-    }
-    if (task->body == NULL) {
-        task->error = run_batch(task);
-        return;
+    const struct disk_body *body = task->body;
+    const uint64_t bytes = roundup(task->bytes, w->sizes.block);
+    if (body->piece != nullptr) {
+        pin_read(body->copy->pin, task->at - body->range.offset, task->bytes, body->piece);
+        memset(body->piece + task->bytes, 0, bytes - task->bytes);
     }
     /* The memory behind a large body reaches to the end of its last block. */
     _Alignas(DISK_BLOCK) unsigned char aligned[SMALL_BYTES_MAX];
-    const uint64_t bytes = (task->bytes + block - 1) / block * block;
     if (task->is_small) {
         memcpy(aligned, task->data, task->bytes);
         memset(aligned + task->bytes, 0, bytes - task->bytes);
@@ -718,6 +876,51 @@ void disk_task_run(struct disk_task *task)
     task->hash = xxh3(task->data, task->bytes, task->number);
     task->error =
         disk_write(w->disk, DISK_TENSORS, task->at, task->is_small ? aligned : task->data, bytes);
+}
+
+void disk_task_run(struct disk_task *task)
+{
+    const struct disk_store *w = task->store;
+    struct blob_fetch *fetch = task->fetch;
+    switch (task->kind) {
+    case TASK_BATCH:
+        task->error = run_batch(task);
+        break;
+    case TASK_PIECE:
+        write_piece(task);
+        break;
+    case TASK_FETCH:
+        fetch->error = read_range(w, fetch->stored, fetch->bytes, fetch->data);
+        break;
+    case TASK_ALLOCATE:
+        disk_allocate(w->disk, DISK_TENSORS, task->at, task->bytes);
+        break;
+    case TASK_PUNCH:
+        disk_punch(w->disk, DISK_TENSORS, task->at, task->bytes);
+        break;
+    }
+}
+
+/* No durable record names the bodies in w->over up to this batch any more. */
+static void release_bodies(struct disk_store *w, uint64_t batch)
+{
+    if (list_empty(&w->over) && list_empty(&w->slots) && batch != w->deleting_batch)
+        return;
+    const bool sweeps = space_is_short(w) || batch == w->deleting_batch;
+    list_each (link, &w->over) {
+        struct disk_body *body = list_entry(link, struct disk_body, list);
+        if (body->over_after > batch)
+            break;
+        list_remove(link);
+        if (body->copy != nullptr) { /* the next snapshot has waited for this slot */
+            list_append(&w->queue, link);
+        } else if (body->owner == 0) {
+            w->over_bytes -= body->range.bytes;
+            release_body(w, body, sweeps);
+        }
+    }
+    if (batch == w->deleting_batch) /* earlier bodies of the part have left gaps */
+        sweep_file(w);
 }
 
 static enum disk_news end_batch(struct disk_store *w, const struct disk_task *task)
@@ -734,12 +937,7 @@ static enum disk_news end_batch(struct disk_store *w, const struct disk_task *ta
         return DISK_BROKEN;
     w->taken += task->bytes;
     atomic_store(&w->progress.safe, task->number);
-    list_each (link, &w->over) {
-        struct disk_body *body = list_entry(link, struct disk_body, list);
-        if (body->over_after > task->number)
-            break;
-        release_body(w, body);
-    }
+    release_bodies(w, task->number);
     return DISK_MOVED;
 }
 
@@ -747,10 +945,14 @@ enum disk_news disk_store_end_task(struct store *store, struct disk_task *task)
 {
     struct disk_store *w = on_disk(store);
     struct disk_body *body = task->body;
-    if (task->fetch != NULL)
+    if (task->kind == TASK_FETCH)
         return DISK_FETCHED;
-    if (body == NULL)
+    if (task->kind == TASK_BATCH)
         return end_batch(w, task);
+    if (task->kind != TASK_PIECE) {
+        w->changes_space = false;
+        return DISK_NOTHING;
+    }
     if (task->error != 0 && !is_full(task->error))
         return DISK_BROKEN;
     body->stored.hash += task->hash; /* the order of the additions does not matter */
@@ -759,6 +961,8 @@ enum disk_news disk_store_end_task(struct store *store, struct disk_task *task)
         body->full = true;
         list_remove(&body->list);
     }
+    if (body->piece != nullptr && has_piece(w, body))
+        list_append(&w->queue, &body->list);
     if (!body_is_written(body))
         return DISK_NOTHING;
     task->ready = body->peer;
@@ -780,22 +984,6 @@ static const char *read_body(struct disk_store *w, const struct disk_body *body,
     return error == 0 ? NULL : error == EBADMSG ? "its hash is wrong" : strerror(error);
 }
 
-static bool claim_range(struct disk_store *w, struct disk_body *body)
-{
-    struct list *after = w->next->next; /* most bodies lie behind the one before */
-    while (after->prev != &w->bodies && body_at(after->prev)->stored.offset >= body->stored.offset)
-        after = after->prev;
-    while (after != &w->bodies && body_at(after)->stored.offset < body->stored.offset)
-        after = after->next;
-    if (end_of(w, after->prev) > body->stored.offset ||
-        (after != &w->bodies && body->stored.offset + body->bytes > body_at(after)->stored.offset))
-        return false;
-    list_append(after, &body->place);
-    w->next = &body->place;
-    w->body_bytes += body->bytes;
-    return true;
-}
-
 /* Reads a body or sums to memory that the core can take over. */
 static enum code load(struct disk_store *w, const struct record *record,
                       const struct stored_body *stored, uint64_t length, unsigned char **to,
@@ -810,8 +998,11 @@ static enum code load(struct disk_store *w, const struct record *record,
     }
     body->stored = *stored;
     const char *why = "a different body has the same offset in the file";
-    if (claim_range(w, body)) {
+    body->range.offset = stored->offset;
+    if (ranges_claim(&w->ranges, &body->range)) {
         name_body(w, record, body);
+        if (record_is_snapshot(record))
+            begin_slot(w, body, record->part);
         why = read_body(w, body, data);
         w->has_damaged_body = why != NULL;
     } else {
@@ -856,9 +1047,15 @@ static int run_tasks(struct disk_store *w)
     return 0;
 }
 
-static void trim_bodies(struct disk_store *w)
+/* Gives each restored snapshot its second slot. A full disk may need the other gaps for the log. */
+static void restore_space(struct disk_store *w)
 {
-    disk_trim(w->disk, DISK_TENSORS, end_of(w, w->bodies.prev));
+    list_each (link, &w->slots) {
+        const struct disk_body *body = list_entry(link, struct disk_body, of_slots);
+        if (body->part != 0)
+            slot_new(w, body->owner, body->length);
+    }
+    sweep_file(w);
 }
 
 enum code disk_store_open(struct store *store, struct error *error)
@@ -991,7 +1188,7 @@ static enum code restore_old_log(struct disk_store *w, struct old_log *old, stru
     }
     if (state_log_feed(&w->copy, feeding, error) != CODE_OK)
         return w->has_damaged_body ? delete_damaged(w, summary, error) : error->code;
-    trim_bodies(w); /* a full disk may need this space for the log */
+    restore_space(w);
     int failure = run_tasks(w);
     if (exists && is_full(failure))
         failure = continue_old_log(w, old);
@@ -1011,7 +1208,6 @@ enum code disk_store_restore(struct store *store, struct core *core, uint64_t no
     state_log_close(&old.copy);
     if (code != CODE_OK)
         return code;
-    trim_bodies(w);
     summary->server_id = w->copy.head->server_id;
     w->restored = true;
     return CODE_OK;
@@ -1023,10 +1219,13 @@ void disk_store_free(struct store *store)
     struct error error;
     list_each (link, &w->queue) /* the core that had these bodies and sums is gone */
         list_remove(link);
+    list_each (link, &w->over)
+        list_entry(link, struct disk_body, list)->copy = nullptr;
     if (w->restored && compact_copy(w, &w->copy, &error) && run_tasks(w) == 0)
         trim_bodies(w);
-    list_each (link, &w->bodies)
-        free_body(w, body_at(link));
+    list_remove(&w->ranges.gap.place);
+    list_each (link, &w->ranges.all)
+        free_body(w, list_entry(link, struct disk_body, range.place));
     state_log_close(&w->copy);
     disk_close(w->disk);
     free(w);
@@ -1039,12 +1238,14 @@ struct store *disk_store_new(const struct disk_store_sizes *sizes)
         return NULL;
     w->store = (struct store){.folder = -1, .lock = -1, .progress = &w->progress};
     w->sizes = *sizes;
-    list_init(&w->bodies);
+    w->free_bytes = UINT64_MAX;
+    ranges_init(&w->ranges);
+    list_init(&w->slots);
+    list_init(&w->unallocated);
     list_init(&w->queue);
     list_init(&w->over);
     list_init(&w->fetches);
     for (size_t i = 0; i < PART_LISTS; i++)
         list_init(&w->parts[i]);
-    w->next = &w->bodies;
     return &w->store;
 }

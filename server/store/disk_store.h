@@ -40,6 +40,9 @@ MUST_USE int disk_store_write_repair(struct store *store);
 /* Is there room for so many bytes of records? See core_room_needed(). */
 bool disk_store_has_room(struct store *store, uint64_t bytes);
 
+/* The value of event.store_room. measures: asks the file system now, and not after the last batch. */
+uint64_t disk_store_room(struct store *store, bool measures);
+
 /* Why disk_store_has_room() has returned false, for the operator. */
 const char *disk_store_why_full(struct store *store);
 
@@ -71,8 +74,15 @@ void disk_store_fetch(struct store *store, struct blob_fetch *fetch);
 /* Work for any thread. */
 struct disk_task {
     struct disk_store *store;
-    struct blob_fetch *fetch; /* NULL: the task writes */
-    struct disk_body *body;   /* NULL: a batch of records */
+    enum {
+        TASK_BATCH,
+        TASK_PIECE,    /* of `body` */
+        TASK_FETCH,    /* of `fetch` */
+        TASK_ALLOCATE, /* takes space from the file system */
+        TASK_PUNCH     /* gives it back */
+    } kind;
+    struct blob_fetch *fetch;
+    struct disk_body *body;
     const void *data;
     uint64_t bytes;
     uint64_t number;  /* number of the batch, or of the piece in its body */

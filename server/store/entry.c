@@ -362,6 +362,7 @@ void entry_write(struct entry_room *room, const struct record *record)
         break;
     case RECORD_SUMS:
     case RECORD_RESIDUALS:
+    case RECORD_SNAPSHOT:
         put_sums(room, record);
         break;
     case RECORD_RESERVATION:
@@ -393,10 +394,13 @@ void entry_copy(struct entry_room *room, const struct entry *entry, uint64_t rou
         push.n_terms = 0;
         push.offset = IN_ENTRY;
         put_bytes(room, &push, sizeof push);
+    } else if (without_body && entry->kind == RECORD_SUMS) {
+        put_sums(room, &(struct record){.kind = RECORD_SUMS});
     } else {
         put_bytes(room, entry, entry->bytes);
     }
-    entry_finish(room, start, entry->kind, entry->part, round);
+    const uint32_t kind = entry->kind == RECORD_SNAPSHOT ? RECORD_SUMS : entry->kind;
+    entry_finish(room, start, kind, entry->part, round);
 }
 
 /* -- Reading -- */
@@ -726,6 +730,9 @@ const char *entry_read(const struct entry *entry, struct arena *scratch, struct 
         return entry_elastic_job(entry, &record->elastic) ? NULL : too_short;
     case RECORD_SUMS:
     case RECORD_RESIDUALS:
+        return read_sums(&rest, scratch, record);
+    case RECORD_SNAPSHOT:
+        record->kind = RECORD_SUMS;
         return read_sums(&rest, scratch, record);
     case RECORD_RESERVATION:
         return read_reservation(&rest, record);

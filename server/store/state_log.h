@@ -57,6 +57,9 @@ MUST_USE enum code state_log_accept_head(const struct state_log *log, struct err
 /* The oldest format in which a log can have this record. */
 uint32_t state_log_format_of(const struct record *record);
 
+/* False: the next snapshot raises the format. */
+bool state_log_takes_snapshots(const struct state_log *log);
+
 /* Returns true if that has changed the head. */
 bool state_log_raise_format(struct state_log *log, uint32_t format);
 

@@ -290,6 +290,11 @@ static enum code decode_pull(struct arena *arena, const Gradfold__V1__Request *m
                                          .round = from->own_push->round,
                                          .worker = from->own_push->worker,
                                          .has_conflict = from->own_push->has_conflict};
+    if (from->piece)
+        to->pull.piece = (typeof(to->pull.piece)){.exists = true,
+                                                  .begins = from->piece->begins,
+                                                  .first_element = from->piece->first_element,
+                                                  .elements = from->piece->elements};
     to->event.ask = &to->pull;
     return CODE_OK;
 }

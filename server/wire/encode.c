@@ -619,9 +619,10 @@ void encode_done(struct encoded *to, uint64_t request_id, Gradfold__V1__Request_
         RESULT(to, end_view, END_VIEW, gradfold__v1__end_view_result__init);
 }
 
-void encode_heartbeat(struct encoded *to, const char *stall_reason)
+void encode_heartbeat(struct encoded *to, const char *stall_reason, bool has_advanced)
 {
     encode_status(to, 0, CODE_OK, "");
     RESULT(to, heartbeat, HEARTBEAT, gradfold__v1__heartbeat__init);
     to->heartbeat.stall_reason = (char *)stall_reason;
+    to->heartbeat.has_has_advanced = to->heartbeat.has_advanced = has_advanced;
 }

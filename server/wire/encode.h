@@ -62,4 +62,4 @@ void encode_done(struct encoded *to, uint64_t request_id, Gradfold__V1__Request_
 
 /* Encodes a response that belongs to no request, and shows that the connection works.
  * stall_reason: borrowed until the response is packed; NULL: none. */
-void encode_heartbeat(struct encoded *to, const char *stall_reason);
+void encode_heartbeat(struct encoded *to, const char *stall_reason, bool has_advanced);

@@ -69,6 +69,7 @@ static void add(struct series *s, const struct sim *sim)
     s->in_place += sim->in_place;
     s->versions += sim->versions;
     s->logged_versions += sim->logged_versions;
+    s->overtaken_pins += sim->overtaken_pins;
     s->views += sim->views;
     s->views_lost += sim->views_lost;
 }
@@ -126,6 +127,7 @@ void series_print(const struct series *s)
     printf("result: %" PRIu64 " pushes from shared memory, %" PRIu64 " in-place folds, %" PRIu64
            " rounds folded in place, %" PRIu64 " views, %" PRIu64 " of them lost\n",
            s->shared, s->folds_in_place, s->in_place, s->views, s->views_lost);
+    printf("result: %" PRIu64 " pieces of snapshots read after a later round\n", s->overtaken_pins);
     printf("result: %" PRIu64 " versions of held weights, %" PRIu64 " of them without a snapshot\n",
            s->versions, s->logged_versions);
 }

@@ -10,7 +10,7 @@ struct series {
     double seconds;
     uint64_t accepted, duplicates, refused, rounds, pulls, cuts, deaths, repeats, crashes;
     uint64_t early_folds, early_pulls, discarded, continued;
-    uint64_t piles, replaced, versions, logged_versions;
+    uint64_t piles, replaced, versions, logged_versions, overtaken_pins;
     uint64_t tight, recalls, jobs_refused;
     uint64_t shared, folds_in_place, in_place, views, views_lost;
 };

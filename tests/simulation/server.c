@@ -4,6 +4,7 @@
 #include "core/requests/pull.h"
 #include "core/rounds/batch.h"
 #include "core/rounds/memory.h"
+#include "core/rounds/pins.h"
 #include "core/state.h"
 #include "shared.h"
 
@@ -193,6 +194,15 @@ static void sent(struct sim *sim, struct request *r)
     server_submit(sim, &event);
 }
 
+/* A snapshot takes some turns, between which rounds close. Returns true if it has read all. */
+static bool read_pin(struct sim *sim, struct sums_copy *copy)
+{
+    if (copy->pin == nullptr)
+        return true;
+    sim->overtaken_pins += copy->pin->version + 1 < round_open(copy->pin->weights->part)->number;
+    return record_store_read_pin(copy, 1 + sim_below(sim, (uint32_t)(copy->bytes / 3 + 1)));
+}
+
 void server_item(struct sim *sim, const struct item *item)
 {
     switch (item->kind) {
@@ -207,6 +217,10 @@ void server_item(struct sim *sim, const struct item *item)
         server_submit(sim, &(struct event){.kind = EVENT_FOLDED, .task = item->what});
         break;
     case ITEM_STORED:
+        if (!read_pin(sim, item->what)) {
+            sim_later(sim, sim->plan.delay_ms, ITEM_STORED, item->what);
+            break;
+        }
         record_store_keep_sums(&sim->rig.records, item->what);
         server_submit(sim, &(struct event){.kind = EVENT_STORED, .copy = item->what});
         break;

@@ -175,6 +175,7 @@ struct sim {
     uint64_t early_folds, early_pulls, discarded, continued;
     uint64_t piles, replaced;
     uint64_t versions, logged_versions; /* of held weights; and those without a snapshot */
+    uint64_t overtaken_pins;            /* pieces that a snapshot has read behind a later round */
     uint64_t tight, recalls, jobs_refused;
     uint64_t shared, folds_in_place, in_place, views, views_lost;
 };

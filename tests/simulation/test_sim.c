@@ -32,6 +32,7 @@ static void every_history_keeps_the_promises(void **state)
     assert_true(series.tight > 0 && series.early_folds > 0 && series.jobs_refused > 0);
     assert_true(series.piles > 0 && series.replaced > 0);
     assert_true(series.logged_versions > 0 && series.versions > series.logged_versions);
+    assert_true(series.overtaken_pins > 0);
 }
 
 static void a_seed_replays(void **state)

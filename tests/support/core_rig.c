@@ -124,6 +124,8 @@ static bool keep_sums(struct rig *rig, struct sums_copy *copy)
         return true;
     if (rig->store != NULL)
         return disk_store_keep_sums(rig->store, copy);
+    if (rig->hold_pins && copy->pin != nullptr)
+        return false;
     record_store_keep_sums(&rig->records, copy);
     return true;
 }

@@ -46,6 +46,7 @@ struct rig {
     uint64_t extra_bytes;        /* that the next new part reserves beyond its needs */
     bool hold_folds;             /* keep fold tasks until rig_run_folds() */
     bool hold_bodies;            /* keep all answered pulls in rig->viewed */
+    bool hold_pins;              /* keep snapshots that read a pin in rig->copies */
     bool hold_views;             /* keep views in rig->viewed */
     struct list folds;           /* struct action.link: fold tasks that have not run */
     struct list copies;          /* struct action.link: sums that a disk is writing */

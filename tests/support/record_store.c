@@ -5,6 +5,7 @@
 
 #include "base/must.h"
 #include "core/restore.h"
+#include "core/rounds/pins.h"
 #include "core/rounds/pushes.h"
 #include "memory/pool.h"
 
@@ -124,12 +125,13 @@ static void close_round(struct record_store *store, uint64_t part, uint64_t clos
     }
 }
 
-static void keep(struct record_store *store, const struct record *record)
+/* Inserts the record in front of a link. */
+static void keep_at(struct list *after, const struct record *record)
 {
     struct kept_record *k = calloc(1, sizeof *k);
     must(k != NULL);
     k->record = *record;
-    list_append(&store->kept, &k->link);
+    list_append(after, &k->link);
     if (record->kind == RECORD_PART) {
         k->spec = *record->spec;
         keep_list(k, k->spec.nodes, k->spec.n_nodes * sizeof *k->spec.nodes);
@@ -174,7 +176,7 @@ void record_store_copy(struct record_store *to, const struct record_store *from)
         const struct kept_record *original = list_entry(link, struct kept_record, link);
         if (original->record.kind == RECORD_PART || original->record.kind == RECORD_ELASTIC_JOB ||
             original->record.kind == RECORD_TOMBSTONE || original->record.kind == RECORD_RENAMED) {
-            keep(to, &original->record);
+            keep_at(&to->kept, &original->record);
             continue;
         }
         struct kept_record *k = copy_of(original, sizeof *k);
@@ -217,12 +219,34 @@ static void forget_bodies(struct record_store *store, const struct record *sums,
     }
 }
 
+/* The snapshot takes the place of the RECORD_SUMS of its round. */
+static void keep_snapshot(struct record_store *store, const struct record *snapshot)
+{
+    struct record sums = *snapshot;
+    sums.kind = RECORD_SUMS;
+    sums.sums.replace_pushes = true;
+    forget_bodies(store, &sums, true);
+    close_round(store, sums.part, sums.round);
+    list_each (link, &store->kept) {
+        struct kept_record *k = list_entry(link, struct kept_record, link);
+        if (k->record.kind == RECORD_SUMS && k->record.part == sums.part &&
+            k->record.round == sums.round) {
+            keep_at(link, &sums);
+            forget(k);
+        }
+    }
+}
+
 void record_store_write(struct record_store *store, const struct list *records)
 {
     list_each (link, records) {
         const struct record *record = list_entry(link, struct record, link);
         if (record->kind == RECORD_GONE) {
             forget_part(store, record->part);
+            continue;
+        }
+        if (record->kind == RECORD_SNAPSHOT) {
+            keep_snapshot(store, record);
             continue;
         }
         if (record->kind == RECORD_RESERVATION)
@@ -235,7 +259,7 @@ void record_store_write(struct record_store *store, const struct list *records)
             forget_bodies(store, record, has_weights);
         if (record->kind == RECORD_SUMS && (!has_weights || record->sums.replace_pushes))
             close_round(store, record->part, record->round);
-        keep(store, record);
+        keep_at(&store->kept, record);
     }
 }
 
@@ -249,10 +273,25 @@ static struct stored_body *copy_sums(const unsigned char *data, uint64_t bytes)
     return &sums->stored;
 }
 
+bool record_store_read_pin(struct sums_copy *copy, uint64_t bytes)
+{
+    if (copy->stored.sums == nullptr)
+        copy->stored.sums = calloc(1, sizeof(struct copied_sums) + copy->bytes);
+    struct copied_sums *sums = (void *)copy->stored.sums;
+    must(sums != nullptr);
+    const uint64_t at = copy->pin->read, left = copy->bytes - at;
+    pin_read(copy->pin, at, bytes < left ? bytes : left, sums->copy + at);
+    return bytes >= left;
+}
+
 void record_store_keep_sums(struct record_store *store, struct sums_copy *copy)
 {
     unsigned turn = ++store->copied_sums % 16;
     copy->failed = turn % 8 == 7;
+    if (copy->pin != nullptr) {
+        record_store_read_pin(copy, UINT64_MAX);
+        return;
+    }
     if (turn % 8 == 0) /* the record carries them */
         return;
     copy->stored.sums = copy_sums(copy->data, copy->bytes);

@@ -19,6 +19,9 @@ void record_store_copy(struct record_store *to, const struct record_store *from)
 /* Writes the records of one step. */
 void record_store_write(struct record_store *store, const struct list *records);
 
+/* Reads up to so many further bytes of a copy with a pin. Returns true if it has all. */
+bool record_store_read_pin(struct sums_copy *copy, uint64_t bytes);
+
 /* Carries out ACTION_STORE. Some copies fail. */
 void record_store_keep_sums(struct record_store *store, struct sums_copy *copy);
 

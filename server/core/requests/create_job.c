@@ -11,6 +11,7 @@
 #include "core/rounds/memory.h"
 #include "core/rounds/part.h"
 #include "core/rounds/recording.h"
+#include "core/rounds/snapshots.h"
 #include "core/rounds/weights.h"
 #include "core/state.h"
 
@@ -121,7 +122,8 @@ static enum code create_part(struct core *core, const struct event *event, const
         admission_note_holding(part);
     if (admission_check(core, job, part, &part->needs, reply) != CODE_OK)
         return error->code;
-    if (record_check_room(core, part, error) != CODE_OK)
+    if (snapshots_admit(core, part, error) != CODE_OK ||
+        record_check_room(core, part, error) != CODE_OK)
         return error->code;
     const uint64_t first_round = most(part->placement.first_step, event->spec->initial_version);
     if (parts_add(core, event->spec->job, part, core->parts_made + 1, first_round, event->now_ms,
@@ -132,11 +134,13 @@ static enum code create_part(struct core *core, const struct event *event, const
         part->elastic->left_ms = core->now_ms;
     const bool is_replica = part->kind == PART_CHECKPOINT && event->spec->run != 0;
     part->uid = is_replica ? event->spec->run : most(core->config.uid_seed + part->id, 1);
-    record_add(core, part, &part->record,
-               (struct record){.kind = RECORD_PART,
-                               .round = round_open(part)->number,
-                               .spec = event->spec,
-                               .uid = part->uid});
+    record_add(
+        core, part, &part->record,
+        (struct record){.kind = RECORD_PART,
+                        .round = round_open(part)->number,
+                        .spec = event->spec,
+                        .uid = part->uid,
+                        .snapshot_bytes = part->rules.holds_weights ? part->grads_bytes : 0});
     if (must_hold) /* a restart plans the part without this knowledge */
         record_reservation(core, part);
     if (part->kind == PART_GRADIENTS)

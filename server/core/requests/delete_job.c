@@ -6,6 +6,7 @@
 #include "core/elastic/checkpoint.h"
 #include "core/elastic/elastic_job.h"
 #include "core/elastic/tombstones.h"
+#include "core/requests/exports.h"
 #include "core/requests/intake.h"
 #include "core/requests/interrupted.h"
 #include "core/requests/pull.h"
@@ -58,6 +59,7 @@ void remove_part(struct core *core, struct part *part)
         if (round->batch == NULL && !round->storing)
             round_free(core, round);
     }
+    export_end(core, part);
     results_retire(core, part->weights);
     part->weights = NULL;
     part->loader = NULL;
@@ -212,6 +214,7 @@ void remove_peer(struct core *core, struct peer *peer, uint64_t now_ms)
     members_forget(peer);
     blob_pin_end(core, &peer->blob_pin);
     pull_forget_peer(core, peer);
+    exports_forget_peer(core, peer);
     seats_forget_peer(peer);
 }
 

@@ -10,6 +10,7 @@
 #include "core/elastic/checkpoint.h"
 #include "core/elastic/elastic_job.h"
 #include "core/elastic/saves.h"
+#include "core/requests/exports.h"
 #include "core/requests/pulled_copy.h"
 #include "core/requests/reply.h"
 #include "core/rounds/admission.h"
@@ -200,6 +201,14 @@ static void note_awaited(struct pull *pull)
                 awaits_workers(pull, pull->round) ? AWAITS_WORKERS : node_at(pull, pull->ready));
 }
 
+static void take_first_piece(struct core *core, struct pull *pull, uint64_t version)
+{
+    struct peer *peer = pull->reply.peer;
+    struct error *error = &pull->reply.error;
+    if (export_begin(core, pull->part, peer, version, error) == CODE_OK)
+        error->code = export_read(core, pull->part, peer, pull->copy, &pull->number, error);
+}
+
 /* From now on, the pull does not need the round. */
 static void take_sums(struct core *core, struct pull *pull, const struct round *round)
 {
@@ -207,7 +216,9 @@ static void take_sums(struct core *core, struct pull *pull, const struct round *
     pull->round = NULL;
     key_tree_remove(&pull->awaited);
     /* No fold changes the weights now, because the pull has waited for all closing rounds. */
-    if (pull->copy != NULL && !pulled_copy_fill(core, round->part, pull->copy)) {
+    if (pull->copy != NULL && pull->copy->is_piece) {
+        take_first_piece(core, pull, round->number);
+    } else if (pull->copy != NULL && !pulled_copy_fill(core, round->part, pull->copy)) {
         pulled_copy_free(core, round->part, pull->copy);
         pull->copy = NULL;
     }
@@ -259,11 +270,12 @@ static void explain_overflow(struct pull *pull, uint32_t id)
  * cost. */
 static uint64_t answer_pull(struct core *core, struct update *update, struct pull *pull)
 {
-    if (is_mean_of_nothing(pull)) {
+    if (is_mean_of_nothing(pull))
         error_set(&pull->reply.error, CODE_OUT_OF_RANGE,
                   "cannot pull round %" PRIu64 ": it has no mean, because no worker has pushed a "
                   "tensor to it. Keep the values that you have, and go on with the next round",
                   pull->number);
+    if (pull->reply.error.code != CODE_OK) {
         refuse_pull(core, update, pull);
         return pull->numbers + NUMBERS_PER_PULL;
     }
@@ -757,6 +769,24 @@ static void note_puller(struct core *core, const struct event *event, struct upd
         round_make_way_for(core, part, event->ask->round);
 }
 
+static bool continues_export(const struct pull_offer *ask)
+{
+    return ask->piece.exists && !ask->piece.begins;
+}
+
+/* Only a later piece of an export gets its values now. */
+static enum code make_copy(struct core *core, const struct event *event, struct pull *pull)
+{
+    struct error *error = &pull->reply.error;
+    if (!event->ask->piece.exists)
+        return pulled_copy_new(core, pull->part, event->ask, &pull->copy, error);
+    const enum code code =
+        export_piece_new(pull->part, event->peer, event->ask, &pull->copy, error);
+    return code == CODE_OK && continues_export(event->ask)
+               ? export_read(core, pull->part, event->peer, pull->copy, &pull->number, error)
+               : code;
+}
+
 void pull_ask(struct core *core, const struct event *event, struct update *update)
 {
     if (event->ask->has_blob) {
@@ -794,9 +824,12 @@ void pull_ask(struct core *core, const struct event *event, struct update *updat
         return;
     }
     pull->reply = *reply;
-    if (pulled_copy_new(core, part, event->ask, &pull->copy, &pull->reply.error) != CODE_OK) {
+    if (make_copy(core, event, pull) != CODE_OK) {
         error_prefix(&pull->reply.error, "cannot pull: ");
         refuse_pull(core, update, pull);
+    } else if (continues_export(event->ask)) {
+        pull->state = ROUND_CLOSED;
+        answer_pull(core, update, pull);
     } else if (pull_ready(pull, round)) {
         take_sums(core, pull, round);
         answer_pull(core, update, pull);

@@ -158,7 +158,10 @@ bool pulled_copy_fill(struct core *core, struct part *part, struct pulled_copy *
 
 void pulled_copy_free(struct core *core, struct part *part, struct pulled_copy *copy)
 {
-    if (copy != NULL && copy->data != NULL) {
+    if (copy != nullptr && copy->is_piece) {
+        list_remove(&copy->of_peer);
+        free(copy->data);
+    } else if (copy != nullptr && copy->data != nullptr) {
         pool_give(&core->memory.pool, copy->data, copy->bytes);
         memory_end_use(&core->memory, part, USE_SUMS, copy->bytes);
     }

@@ -9,11 +9,16 @@ struct copied_node {
     struct node node; /* as the answer has it; `offset` is in pulled_copy.data */
     uint32_t id;
     const unsigned char *ids; /* node.shape[0] ids; NULL: the whole node */
+    uint64_t from;            /* in a piece: where the values begin in the weights */
 };
 
 struct pulled_copy {
     unsigned char *data; /* a block of the pool, with the ids and then the tensors */
     uint64_t bytes;
+    /* The pull is one of an export: see exports.h. Then `data` is from malloc(), and pins_bytes() has
+     * reserved it, so that a server without free memory can still export its jobs. */
+    bool is_piece;
+    struct list of_peer; /* with is_piece: entry in peer.pieces */
     size_t n_nodes;
     struct copied_node nodes[]; /* followed by the shapes of the pulled rows */
 };

@@ -5,6 +5,7 @@
 #include "core/rounds/memory.h"
 #include "core/rounds/node_runs.h"
 #include "core/rounds/part.h"
+#include "core/rounds/pins.h"
 #include "core/rounds/pushes.h"
 #include "core/rounds/recording.h"
 #include "core/rounds/results.h"
@@ -161,6 +162,9 @@ void fold_task_run(struct fold_task *task)
     struct batch *batch = task->batch;
     uint64_t left = task->blocks;
     uint64_t block = task->block;
+    for (size_t kind = 0; kind < PIN_KINDS; kind++)
+        if (batch->pins[kind] != nullptr)
+            weights_fold_save(batch, batch->pins[kind]);
     for (struct fold_item *item = &batch->items[task->item]; left > 0; item++, block = 0) {
         uint64_t n = fold_blocks(item->elements) - block;
         if (n > left)
@@ -522,7 +526,8 @@ static bool start_with_nodes(struct core *core, struct update *update, struct ro
     if (round->partial_sums == NULL) /* partial sums give no per-worker norms */
         batch->measured_max = (uint64_t)MEASURED_PUSHES * round->traces->n_workers;
     batch->is_small = is_small(batch);
-    cut_into_tasks(batch, batch->is_small ? 1 : tasks_max);
+    const bool saves_rows = changes_weights && weights_fold_take_pins(batch);
+    cut_into_tasks(batch, batch->is_small || saves_rows ? 1 : tasks_max);
     fold_batch(core, update, batch);
     *started = batch;
     return true;
@@ -557,6 +562,8 @@ uint64_t batch_ready_bytes(const struct batch *batch)
 void batch_drop(struct core *core, struct batch *batch)
 {
     results_unref(core, batch->before);
+    for (size_t kind = 0; kind < PIN_KINDS; kind++)
+        pin_unref(core, batch->pins[kind]);
     batch->round->batch = NULL;
     for (size_t i = 0; i < batch->n_items && batch->round->part->has_tables; i++)
         free(batch->items[i].rows);

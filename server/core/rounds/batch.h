@@ -71,6 +71,7 @@ struct batch {
     uint64_t bytes;                /* bytes of all tensors */
     bool is_small;                 /* folding is faster than handing it to another thread */
     struct results *before;        /* the residuals or weights of the round before; NULL: none */
+    struct pin *pins[PIN_KINDS];   /* need the rows that the fold changes; NULL: none */
     atomic_bool failed;     /* the sums were not stored, or an in-place fold gave a bad sum */
     atomic_bool is_spoiled; /* a lent tensor has changed, so the sums may be wrong */
     bool is_stored_ahead;   /* the store has got ACTION_STORE_AHEAD */

@@ -53,6 +53,14 @@ static inline uint64_t most(uint64_t a, uint64_t b)
     return a > b ? a : b;
 }
 
+/* How much of an allowance rounds may use when a reader is `done` of `all` bytes into the weights:
+ * half at once, and the rest as it advances. With everything at once, the first round that does not
+ * fit could wait for most of the read. */
+static inline uint64_t grown_allowance(uint64_t allowance, uint64_t done, uint64_t all)
+{
+    return (uint64_t)((double)allowance * (1 + (double)done / (double)most(all, 1)) / 2);
+}
+
 /* -- Reservations -- */
 
 /* What the part reserves for itself with this reservation. */

@@ -322,6 +322,7 @@ void part_unref(struct part *part)
     free(part->chunk_begins);
     free((void *)(uintptr_t)part->placement.servers);
     free(part->pushers);
+    free(part->snapshot);
     free(part->name);
     job_unref(part->job);
     free(part);

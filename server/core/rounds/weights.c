@@ -3,14 +3,9 @@
 #include <inttypes.h>
 
 #include "core/rounds/memory.h"
+#include "core/rounds/pins.h"
+#include "core/rounds/snapshots.h"
 #include "core/state.h"
-
-enum {
-    LOGGED_MODELS_MAX = 4, /* a restart replays pushes of so many times the weights' bytes */
-    /* A store keeps its records in memory. So for that limit, each of their bytes counts so often. */
-    RECORD_FACTOR = 64,
-    ROUND_RECORD_BYTES = 1024 /* of a push without its terms, with its share of the round's */
-};
 
 #define ROUND_BYTES_MAX (UINT64_C(16) << 30) /* less than 2^31 ids */
 
@@ -94,7 +89,10 @@ enum code tables_check_push(const struct round *round, const struct push *push, 
 
 static bool is_read(const struct results *weights)
 {
-    return weights->refs > 1 || weights->view_lost ||
+    unsigned refs = weights->refs;
+    for (size_t kind = 0; kind < PIN_KINDS; kind++)
+        refs -= pin_needs_rows(weights->part->pins[kind], weights);
+    return refs > 1 || weights->view_lost ||
            (weights->segment != NULL && weights->segment->is_exposed);
 }
 
@@ -111,20 +109,6 @@ struct results *weights_next(struct core *core, struct part *part)
     return weights;
 }
 
-static uint64_t logged_bytes_of(const struct round *round)
-{
-    const uint64_t records =
-        most(round->pushes, 1) * ROUND_RECORD_BYTES + round->terms * RECORD_TERM_BYTES;
-    return most(round->bytes, RECORD_FACTOR * records);
-}
-
-bool weights_want_snapshot(const struct core *core, const struct round *round)
-{
-    const struct part *part = round->part;
-    return part->logged_bytes + logged_bytes_of(round) >
-           most(LOGGED_MODELS_MAX * part->grads_bytes, core->config.logged_bytes_min);
-}
-
 static void note_overflow(struct part *part, struct results *weights)
 {
     for (uint32_t id = 0; id < part->tape.size && part->overflowed == NULL; id++)
@@ -137,9 +121,7 @@ static void note_overflow(struct part *part, struct results *weights)
 void weights_advance(struct core *core, struct round *round, bool has_snapshot)
 {
     struct part *part = round->part;
-    const bool has_failed = round->copy.failed; /* the next attempt should not come at once */
-    part->logged_bytes =
-        has_snapshot ? 0 : (part->logged_bytes + logged_bytes_of(round)) / (has_failed ? 2 : 1);
+    snapshots_count_round(core, round, has_snapshot);
     if (round->results == NULL)
         return;
     note_overflow(part, round->results);
@@ -148,10 +130,4 @@ void weights_advance(struct core *core, struct round *round, bool has_snapshot)
     results_unref(core, part->weights);
     part->weights = round->results;
     round->results = NULL;
-}
-
-uint64_t weights_log_bytes(const struct part *part)
-{
-    const bool has_log = part->rules.holds_weights && part->rules.durability == DURABILITY_SERVER;
-    return has_log ? part->grads_bytes / RECORD_FACTOR * LOGGED_MODELS_MAX : 0;
 }

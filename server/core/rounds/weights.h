@@ -5,7 +5,7 @@
  * A fold changes the weights in place, unless a reply or a view still reads them. Then it writes the
  * next version to a second buffer. Small pulls get a copy, so only a large reader causes that.
  *
- * A store has a snapshot of one version, and all pushes since. Folds are exact, so a restart that
+ * A store has a snapshot of one version, and all pushes since: see snapshots.h. Folds are exact, so a restart that
  * repeats them gets the same bits.
  *
  * A *table* is a node with node.rows. A contribution to it is two tensors of a push: n ids of i64,
@@ -70,11 +70,5 @@ MUST_USE enum code tables_check_push(const struct round *round, const struct pus
 /* The memory of the next version, with a reference. NULL: the fold must wait for memory. */
 struct results *weights_next(struct core *core, struct part *part);
 
-/* True if a store should replace its pushes by a snapshot of this round's version. */
-bool weights_want_snapshot(const struct core *core, const struct round *round);
-
 /* The round is closed. Its results, if it has any, become the weights. */
 void weights_advance(struct core *core, struct round *round, bool has_snapshot);
-
-/* The most bytes that the records of the pushes between two snapshots take in memory. */
-uint64_t weights_log_bytes(const struct part *part);

@@ -4,6 +4,8 @@
 #include <string.h>
 
 #include "core/rounds/memory.h"
+#include "core/rounds/pins.h"
+#include "core/rounds/saved_rows.h"
 #include "core/rounds/weights.h"
 #include "fold/seeds.h"
 
@@ -48,6 +50,36 @@ bool weights_fold_prepare(struct batch *batch, uint64_t seed)
         return false;
     }
     return true;
+}
+
+bool weights_fold_take_pins(struct batch *batch)
+{
+    bool has_pin = false;
+    for (size_t kind = 0; kind < PIN_KINDS; kind++) {
+        struct pin *pin = batch->round->part->pins[kind];
+        if (!pin_needs_rows(pin, batch->round->results))
+            continue;
+        pin->refs++;
+        batch->pins[kind] = pin;
+        has_pin = true;
+    }
+    return has_pin;
+}
+
+void weights_fold_save(const struct batch *batch, const struct pin *pin)
+{
+    for (const struct fold_item *item = batch->items; item < batch->items + batch->n_items;
+         item++) {
+        const struct node *node = first_node(batch, item);
+        if (node->rows == 0) {
+            saved_rows_keep_dense(pin->saved, node->offset,
+                                  item->elements * dtype_size(node->dtype));
+            continue;
+        }
+        for (const struct term *t = batch->round->slots[item->node_id].first; t != nullptr;
+             t = t->next)
+            saved_rows_keep(pin->saved, node, term_ids(t, t->push->body), t->length);
+    }
 }
 
 static void fold_table(const struct batch *batch, struct fold_item *item)

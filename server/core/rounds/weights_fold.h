@@ -11,3 +11,8 @@ MUST_USE bool weights_fold_prepare(struct batch *batch, uint64_t seed);
  * so this cannot fail or be repeated: an overflow saturates, and marks its node as failed. */
 void weights_fold_blocks(const struct batch *batch, struct fold_item *item, uint64_t block,
                          uint64_t blocks);
+
+/* Sets batch->pins. Returns true if there is one. Then the batch must have a single task, which calls
+ * weights_fold_save() for each before it changes a weight. */
+bool weights_fold_take_pins(struct batch *batch);
+void weights_fold_save(const struct batch *batch, const struct pin *pin);

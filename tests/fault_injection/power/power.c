@@ -24,6 +24,7 @@
 #include <string.h>
 
 #include "core/rounds/part.h"
+#include "core/rounds/pins.h"
 #include "core/rounds/round.h"
 #include "core_rig.h"
 #include "gradfoldd.h"
@@ -39,7 +40,7 @@ enum {
     LANES = NODES + 1,
     TASKS = 3,
     MICRO_BATCHES = 4,
-    PLENTY_BYTES = 1 << 20, /* of memory: no job lacks any */
+    PLENTY_BYTES = 2 << 20, /* of memory: no job lacks any */
     ELEMENTS_MAX = 1152,
     TABLE_ROWS = 64, /* their ids fill a block of the disk */
     INITIAL_SENDER = 99,
@@ -106,11 +107,12 @@ static struct power {
     } states[TASKS];
     bool calm, full;
     uint64_t seed, losses, in_recovery, told, rounds, stops, in_place, early, grown;
-    uint64_t piles;    /* early folds with plenty of memory */
-    uint64_t replaced; /* rounds whose sums replaced larger pushes */
-    uint64_t kept;     /* rounds that kept such pushes, because the disk was full */
-    uint64_t logged;   /* versions of weights without a snapshot */
-    bool has_plenty;   /* the server has PLENTY_BYTES */
+    uint64_t piles;     /* early folds with plenty of memory */
+    uint64_t replaced;  /* rounds whose sums replaced larger pushes */
+    uint64_t kept;      /* rounds that kept such pushes, because the disk was full */
+    uint64_t logged;    /* versions of weights without a snapshot */
+    uint64_t overtaken; /* pieces of snapshots that were written after a later round had closed */
+    bool has_plenty;    /* the server has PLENTY_BYTES */
     const char *failure;
     char text[400];
 } p;
@@ -492,6 +494,16 @@ static void lane_turn(void)
 
 /* -- The writers -- */
 
+static bool has_overtaken_pin(void)
+{
+    list_each (link, &p.rig.copies) {
+        const struct pin *pin = list_entry(link, struct action, link)->copy->pin;
+        if (pin != nullptr && pin->version + 1 < round_open(pin->weights->part)->number)
+            return true;
+    }
+    return false;
+}
+
 static void disk_turn(void)
 {
     size_t i = (size_t)below(TASKS);
@@ -502,6 +514,7 @@ static void disk_turn(void)
         p.states[i] = TASK_NONE; /* nobody else may run the task meanwhile */
         struct disk_task task = p.tasks[i];
         disk_task_run(&task);
+        p.overtaken += task.kind == TASK_PIECE && has_overtaken_pin();
         while (p.states[i] != TASK_NONE)
             i = (i + 1) % TASKS;
         p.tasks[i] = task;
@@ -731,6 +744,8 @@ int main(int argc, char **argv)
              NULL);
     if (p.losses >= 1000 && p.logged == 0)
         fail("the test has missed weights that a restart must fold again", NULL);
+    if (p.losses >= 1000 && p.overtaken == 0)
+        fail("the test has missed rounds that close during a snapshot", NULL);
     double seconds = (double)(now_ms() - start + 1) / 1000;
     if (p.failure != NULL)
         printf("seed %lu: %s\nreplay: test_power --seed %lu --losses 1\n", (unsigned long)p.seed,
@@ -744,6 +759,8 @@ int main(int argc, char **argv)
     printf("result: %lu piles folded; sums replaced the pushes of %lu rounds, and did not fit the "
            "disk in %lu\n",
            (unsigned long)p.piles, (unsigned long)p.replaced, (unsigned long)p.kept);
+    printf("result: %lu pieces written while rounds overtook a snapshot\n",
+           (unsigned long)p.overtaken);
     printf("%d passed, %d failed\n", p.failure == NULL, p.failure != NULL);
     return p.failure == NULL ? EXIT_SUCCESS : EXIT_FAILURE;
 }

@@ -21,6 +21,7 @@ struct sim_file {
     uint64_t seen_bytes, safe_bytes, capacity;
     struct sector_write *writes; /* that are not safe, in their order */
     size_t n_writes, writes_capacity;
+    size_t n_syncing; /* the first writes, which the running sync makes safe */
 };
 
 struct disk {
@@ -215,7 +216,7 @@ int disk_write(struct disk *d, enum disk_file file, uint64_t at, const void *fro
 int disk_sync(struct disk *d, enum disk_file file)
 {
     struct sim_file *f = &d->files[file];
-    size_t n = f->n_writes;
+    f->n_syncing = f->n_writes;
     void (*others)(void *ctx) = d->others;
     if (power_fails())
         return EIO;
@@ -225,6 +226,7 @@ int disk_sync(struct disk *d, enum disk_file file)
     d->others = others;
     if (d->lost)
         return EIO;
+    const size_t n = f->n_syncing;
     for (size_t i = 0; i < n; i++)
         make_safe(f, &f->writes[i], SECTOR);
     f->n_writes -= n;
@@ -264,6 +266,11 @@ void disk_punch(struct disk *d, enum disk_file file, uint64_t at, uint64_t bytes
         f->seen[i] = f->safe[i] = 0;
 }
 
+void disk_allocate(struct disk *, enum disk_file, uint64_t, uint64_t)
+{
+    /* As on a file system that copies on write, later writes can still lack space. */
+}
+
 void disk_trim(struct disk *d, enum disk_file file, uint64_t bytes)
 {
     struct sim_file *f = &d->files[file];
@@ -276,8 +283,11 @@ void disk_trim(struct disk *d, enum disk_file file, uint64_t bytes)
     }
     f->seen_bytes = bytes;
     size_t n = 0;
+    const size_t n_syncing = f->n_syncing;
     for (size_t i = 0; i < f->n_writes; i++)
         if (f->writes[i].sector * SECTOR < bytes)
             f->writes[n++] = f->writes[i];
+        else
+            f->n_syncing -= i < n_syncing;
     f->n_writes = n;
 }

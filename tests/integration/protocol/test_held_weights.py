@@ -263,7 +263,7 @@ class Stored(WeightsCase):
         self.addCleanup(os.close, old_log)
         old_head = os.pread(old_log, 512, 0)
         self.begin([node(F32, [1])])
-        self.assertEqual(self.stored_format(), 11)
+        self.assertEqual(self.stored_format(), 12)
         self.assertEqual(os.pread(old_log, 512, 0), old_head)  # a torn head would lose all jobs
 
     def test_a_job_that_was_half_loaded_is_gone(self):

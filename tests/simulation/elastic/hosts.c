@@ -350,7 +350,7 @@ static void session_sweep(struct session *session)
     } else if (now >= session->spoken + HEARTBEAT / 2 &&
                (is_in_frame || session->awaits_disk || peer->intake.state != INTAKE_NONE ||
                 peer->n_pulls > 0 || peer->worker.status.is_waiting)) {
-        encode_heartbeat(&parts, NULL);
+        encode_heartbeat(&parts, NULL, false);
         send_header(session, &parts, 0);
     }
 }

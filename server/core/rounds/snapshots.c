@@ -1,0 +1,182 @@
+#include "core/rounds/snapshots.h"
+
+#include <inttypes.h>
+#include <stdlib.h>
+
+#include "core/rounds/pins.h"
+#include "core/rounds/recording.h"
+
+constexpr uint64_t LOGGED_MODELS_MAX = 4;
+constexpr uint64_t LARGE_LIMIT_BYTES = 1 << 30;
+/* A store keeps its records in memory. They may take this share of LOGGED_MODELS_MAX models. */
+constexpr uint64_t RECORD_SHARE = 64;
+constexpr uint64_t ROUND_RECORD_BYTES = 1024; /* of a push without terms, and of its round */
+constexpr uint64_t RETRY_SNAPSHOT_MS = 1000;
+
+/* A part keeps this between its snapshots, because a record lives until the next step. */
+struct snapshot {
+    struct sums_copy copy;
+    struct record record;
+    uint64_t replaced_bytes; /* part.logged_bytes at the pinned version */
+    bool had_overflowed;     /* at that version */
+    uint64_t retry_at_ms;
+    struct node_sum nodes[]; /* of the record */
+};
+
+/* -- Sizes -- */
+
+enum code snapshots_admit(const struct core *core, const struct part *part, struct error *error)
+{
+    const uint64_t round_bytes = part->planned_bytes / part->rules.world_size * part->rules.quorum;
+    const uint64_t needed = 2 * part->grads_bytes + round_bytes;
+    if (!part->rules.holds_weights || !is_recorded(core, part) || needed <= core->store_room)
+        return CODE_OK;
+    return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                     "the job needs %" PRIu64 " bytes (%" PRIu64 " MiB) of disk for two copies of "
+                     "its weights and the pushes of a round, and %" PRIu64
+                     " are free in the server's state directory (--state-dir)",
+                     needed, (needed + (1 << 20) - 1) >> 20, core->store_room);
+}
+
+uint64_t snapshots_log_bytes(const struct part *part)
+{
+    const bool has_log = part->rules.holds_weights && part->rules.durability == DURABILITY_SERVER;
+    return has_log ? part->grads_bytes / RECORD_SHARE * LOGGED_MODELS_MAX : 0;
+}
+
+static uint64_t limit_of(const struct core *core, const struct part *part)
+{
+    const uint64_t bytes = part->grads_bytes;
+    return most(least(LOGGED_MODELS_MAX * bytes, most(bytes, LARGE_LIMIT_BYTES)),
+                core->config.logged_bytes_min);
+}
+
+static uint64_t bound_of(const struct core *core, const struct part *part)
+{
+    const uint64_t limit = limit_of(core, part);
+    return limit + most(part->grads_bytes, limit / LOGGED_MODELS_MAX) / 2;
+}
+
+/* The bytes of the pushes, or what their records count as, if that is more. */
+static uint64_t cost_of(const struct core *core, const struct round *round)
+{
+    const uint64_t records =
+        most(round->pushes, 1) * ROUND_RECORD_BYTES + round->terms * RECORD_TERM_BYTES;
+    const uint64_t factor = RECORD_SHARE / LOGGED_MODELS_MAX * limit_of(core, round->part) /
+                            most(round->part->grads_bytes, 1);
+    return most(round->bytes, least(factor, RECORD_SHARE) * records);
+}
+
+/* -- Rounds -- */
+
+bool snapshot_holds_up(const struct core *core, const struct round *round)
+{
+    const struct part *part = round->part;
+    const struct pin *pin = part->pins[PIN_OF_SNAPSHOT];
+    if (pin == nullptr)
+        return false;
+    const uint64_t replaced = part->snapshot->replaced_bytes;
+    const uint64_t room = left_of(bound_of(core, part), replaced);
+    return part->logged_bytes - replaced + cost_of(core, round) >
+               grown_allowance(room, pin->read, part->grads_bytes) ||
+           !pin_has_room(pin, round);
+}
+
+bool snapshot_must_close(const struct core *core, const struct round *round)
+{
+    return round->part->logged_bytes + cost_of(core, round) > bound_of(core, round->part);
+}
+
+void snapshots_count_round(const struct core *core, const struct round *round, bool has_snapshot)
+{
+    struct part *part = round->part;
+    part->logged_bytes = has_snapshot ? 0 : part->logged_bytes + cost_of(core, round);
+    if (round->copy.failed) /* the next attempt should not come at once */
+        part->logged_bytes /= 2;
+}
+
+/* -- A snapshot that reads a pin -- */
+
+static void begin(struct core *core, struct update *update, const struct round *closed)
+{
+    struct part *part = closed->part;
+    if (part->snapshot == nullptr)
+        part->snapshot =
+            calloc(1, sizeof *part->snapshot + part->tape.size * sizeof(struct node_sum));
+    struct snapshot *snapshot = part->snapshot;
+    if (snapshot == nullptr || core->now_ms < snapshot->retry_at_ms)
+        return;
+    struct pin *pin = part->pins[PIN_OF_SNAPSHOT] = pin_new(part, closed->number);
+    if (pin == nullptr)
+        return;
+    snapshot->replaced_bytes = part->logged_bytes;
+    snapshot->had_overflowed = part->overflowed != nullptr;
+    snapshot->copy = (struct sums_copy){.action = {.kind = ACTION_STORE, .copy = &snapshot->copy},
+                                        .pin = pin,
+                                        .snapshot_of = part->id,
+                                        .bytes = part->grads_bytes,
+                                        .ready = part->grads_bytes};
+    core->stats.folds_running++;
+    list_append(&update->actions, &snapshot->copy.action.link);
+}
+
+static bool can_begin(const struct core *core, const struct part *part)
+{
+    return is_recorded(core, part) && part->weights != nullptr && part->grads_bytes > 0 &&
+           part->logged_bytes > 0 && part->pins[PIN_OF_SNAPSHOT] == nullptr && !core->stopping;
+}
+
+void snapshot_begin_if_due(struct core *core, struct update *update, const struct round *closed)
+{
+    const struct part *part = closed->part;
+    const bool is_due =
+        part->logged_bytes > limit_of(core, part) || core->store_room < part->logged_bytes / 2;
+    if (is_due && can_begin(core, part) && update != &core->restoring)
+        begin(core, update, closed);
+}
+
+void snapshots_make_room(struct core *core, struct update *update)
+{
+    list_each (link, &core->parts) {
+        struct part *part = list_entry(link, struct part, link);
+        if (part->pins[PIN_OF_SNAPSHOT] != nullptr)
+            pin_note_wait(core, part->pins[PIN_OF_SNAPSHOT]);
+        if (!can_begin(core, part))
+            continue;
+        const struct round *closed = round_newest_closed(part);
+        const struct round *next = list_entry(closed->link.next, struct round, link);
+        if (next->results == nullptr) /* no fold changes the weights */
+            begin(core, update, closed);
+    }
+}
+
+static void add_record(struct core *core, struct part *part, uint64_t version)
+{
+    struct snapshot *snapshot = part->snapshot;
+    if (snapshot->had_overflowed)
+        snapshot->nodes[part->overflowed - part->tape.nodes].out_of_range = true;
+    record_add(core, part, &snapshot->record,
+               (struct record){.kind = RECORD_SNAPSHOT,
+                               .round = version,
+                               .sums = {.bytes = part->grads_bytes,
+                                        .nodes = snapshot->nodes,
+                                        .n_nodes = part->tape.size,
+                                        .is_snapshot = true,
+                                        .stored = snapshot->copy.stored.sums}});
+}
+
+void snapshot_on_stored(struct core *core, struct sums_copy *copy)
+{
+    struct pin *pin = copy->pin;
+    struct part *part = pin->weights->part;
+    core->stats.folds_running--;
+    part->pins[PIN_OF_SNAPSHOT] = nullptr;
+    if (copy->failed) {
+        part->logged_bytes /= 2;
+        part->snapshot->retry_at_ms = core->now_ms + RETRY_SNAPSHOT_MS;
+    } else if (!part->deleted) {
+        part->logged_bytes -= part->snapshot->replaced_bytes;
+        add_record(core, part, pin->version);
+    }
+    pin_unref(core, pin);
+}
