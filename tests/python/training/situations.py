@@ -677,6 +677,11 @@ def accelerate_gets_a_loss_that_is_divided_early(script):
     _accelerate(script, lambda loss: (loss / ACCUMULATION).exp().log())
 
 
+@situation(RIGHT, NO_TRAINER)
+def accelerate_gets_a_loss_that_is_multiplied_back_in_place(script):
+    _accelerate(script, lambda loss: loss.div_(ACCUMULATION), lambda loss: loss.mul_(ACCUMULATION))
+
+
 @situation(refused("does not divide the loss.*It has got"), NO_TRAINER)
 def accelerate_gets_an_undivided_mean(script):
     _accelerate(script, lambda loss: (loss * BATCH) / BATCH)

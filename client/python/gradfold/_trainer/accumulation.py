@@ -11,26 +11,27 @@ one micro-batch, so a `training_step()` that clips or scales it would train a di
 """
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gradfold._trainer import checks
+from gradfold._trainer import checks, own_batches
 from gradfold._training import sketches
 from gradfold._training.weights import TrainedWeights
 
 _Sketch = NDArray[np.float64] | None  # None: an overflow, as in a GradScaler's first steps
 
-_KNOWN_PACKAGES = ("transformers.", "trl.")  # their training_step() only adds to `.grad`
 _LARGE = 2.0**20  # a factor for gradients, so that a clipping acts which would do so only later
 _USE_CALLBACK = "Change the step's whole gradient in a callback's on_pre_optimizer_step() instead"
 
 
-def has_own_training_step(training_step: Any) -> bool:
-    return not str(getattr(training_step, "__module__", "")).startswith(_KNOWN_PACKAGES)
+def has_own_code(functions: Iterable[Any], weights: TrainedWeights) -> bool:
+    """Does a batch run code of the script that can reach `.grad`?"""
+    has_hooks = any(weight._post_accumulate_grad_hooks for weight in weights.by_name.values())
+    return has_hooks or not all(map(own_batches.is_known_code, functions))
 
 
 def refusal_of_callback() -> Exception:
@@ -42,8 +43,9 @@ def refusal_of_callback() -> Exception:
 
 def _refusal() -> Exception:
     return checks.refusal(
-        "its training_step() changes `.grad` or depends on it, as by clipping. There `.grad` has "
-        f"only one micro-batch, and not the step's sum so far. {_USE_CALLBACK}, or set "
+        "its training_step() changes `.grad` or depends on it, as by clipping, perhaps in "
+        "compute_loss() or a weight's hook. There `.grad` has only one micro-batch, and not the "
+        f"step's sum so far. {_USE_CALLBACK}, or set "
         "max_grad_norm. --microbatches 1 keeps the script as it is, but only one worker computes"
     )
 

@@ -36,7 +36,8 @@ def _wrap_backward() -> None:
     def backward(accelerator: object, loss: torch.Tensor, **options: Any) -> object:
         for watcher in _watchers:
             factor = options.get("gradient")
-            watcher(loss.detach() if factor is None else loss.detach() * factor)
+            # The product is a copy, which a later `loss *= n` cannot change.
+            watcher(loss.detach() * (1 if factor is None else factor))
         return original(accelerator, loss, **options)
 
     original = patches.wrap(sys.modules["accelerate"].Accelerator, "backward", backward)
