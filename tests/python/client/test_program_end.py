@@ -191,3 +191,14 @@ if __name__ == "__main__":
     client.ping()
     client.push(job, 0, 1, 0, ONES, final=True)
     assert client.describe(job).open_round == (1 if status == 0 else 0)
+
+
+@pytest.mark.parametrize("options, expected", [([], "True"), (["-i"], "False")])
+def test_an_uncaught_exception_fails_a_script_but_no_interactive_interpreter(options, expected):
+    script = """import atexit
+from gradfold._client import program_end
+atexit.register(lambda: print(program_end.has_failed(None)))
+1 / 0"""
+    command = [sys.executable, *options, "-c", script]
+    done = subprocess.run(command, input="", capture_output=True, text=True, check=False)
+    assert done.stdout.strip() == expected

@@ -1,11 +1,10 @@
-# Tests _private_servers.py, failing.py, server/private.c.
+# Tests _private_servers.py, server/private.c.
 """Without GRADFOLD_SERVER, each machine has a server that lives as long as its ranks."""
 
 import contextlib
 import functools
 import os
 import signal
-import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -20,7 +19,6 @@ from test_mismatched_ranks import error_of
 
 import gradfold
 from gradfold._torch_utils import internals
-from gradfold._util import failing
 from gradfold.distributed import _backend
 
 
@@ -183,7 +181,7 @@ def leave_in_four_ways(folder, rank):
     with contextlib.suppress(SystemExit, ValueError):
         try:
             if rank == 1:
-                sys.last_value = ValueError("an earlier error in a notebook")
+                sys.last_exc = ValueError("an earlier error in a notebook")
             else:
                 raise SystemExit(1) if rank == 2 else ValueError()
         finally:
@@ -195,17 +193,6 @@ def leave_in_four_ways(folder, rank):
 def test_a_rank_that_has_destroyed_its_group_is_not_dead(tmp_path):
     errors = ranks.run(functools.partial(leave_in_four_ways, tmp_path), [5], None)
     assert "rank 4 on host0 has died" in errors[0]
-
-
-@pytest.mark.parametrize("options, expected", [([], "True"), (["-i"], "False")])
-def test_an_uncaught_exception_fails_a_script_but_no_interactive_interpreter(options, expected):
-    script = f"""import atexit, runpy
-is_failing = runpy.run_path({failing.__file__!r})["is_failing"]
-atexit.register(lambda: print(is_failing()))
-1 / 0"""
-    command = [sys.executable, *options, "-c", script]
-    done = subprocess.run(command, input="", capture_output=True, text=True, check=False)
-    assert done.stdout.strip() == expected
 
 
 def all_die(folder, _):

@@ -1,4 +1,4 @@
-# Tests _elastic/receipts.py, exit_status.py, program.py, override.py.
+# Tests _elastic/receipts.py, program_end.py, program.py, override.py.
 """A finished job's result goes only to the program that has succeeded with it."""
 
 import os

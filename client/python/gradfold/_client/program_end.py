@@ -1,4 +1,4 @@
-"""Tells whether a program ends in an orderly way, and lets a lost push decide its exit status.
+"""Decides whether a program has failed, and lets a lost push decide its exit status.
 
 Python shows an exception to `with` and `finally` blocks, and an uncaught one to exit handlers. It
 does not show exit handlers the status of `sys.exit()`, and gives them no way to change the status.
@@ -6,6 +6,7 @@ does not show exit handlers the status of `sys.exit()`, and gives them no way to
 
 import atexit
 import ctypes
+import dis
 import functools
 import os
 import signal
@@ -15,10 +16,13 @@ import traceback
 from collections.abc import Callable
 from types import CodeType, FrameType
 
+from _gradfold_startup import patches
 from gradfold._client import interrupt, operation
 
 # Only a signal handler can run the program's code while one of these functions is on the stack.
 _WAITING_CODES = (interrupt.run.__code__, operation.wait_any.__code__)
+_LITERALS = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
+_AFTER_EXIT = ("POP_TOP", "RAISE_VARARGS")  # follow the calls of sys.exit() and of SystemExit()
 
 
 def status_of(exception: BaseException | None) -> int:
@@ -30,6 +34,13 @@ def status_of(exception: BaseException | None) -> int:
     if isinstance(exception.code, int):
         return exception.code % 256
     return int(exception.code is not None)
+
+
+def has_failed(exception: BaseException | None) -> bool:
+    """True if the exception in flight is a failure, or if an uncaught one has ended the script."""
+    # An interactive interpreter also sets sys.last_exc, and then continues.
+    has_script_ended = not threading.main_thread().is_alive() and not hasattr(sys, "ps1")
+    return status_of(exception) != 0 or (has_script_ended and hasattr(sys, "last_exc"))
 
 
 def _code_of(handler: object) -> CodeType | None:
@@ -55,13 +66,16 @@ def is_in_exit_handler() -> bool:
     return threading.get_ident() == main_thread.ident and not main_thread.is_alive()
 
 
+def _main_frames() -> list[FrameType]:
+    """Returns the running functions of the main thread, the innermost first."""
+    innermost = sys._current_frames().get(threading.main_thread().ident or 0)
+    return [frame for frame, _ in traceback.walk_stack(innermost)]
+
+
 def _child_frame() -> FrameType | None:
     """Returns the frame that runs a process of multiprocessing, and then keeps its `exitcode`."""
     code = sys.modules["multiprocessing.process"].BaseProcess._bootstrap.__code__
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)
-    while frame is not None and frame.f_code is not code:
-        frame = frame.f_back
-    return frame
+    return next((frame for frame in _main_frames() if frame.f_code is code), None)
 
 
 class _ExitHandler:
@@ -96,15 +110,13 @@ class ProgramEnd:
 
     def _reset(self) -> None:
         self.is_over = False
-        self._has_failed = False
+        self._has_child_failed = False
         self._watches_child = False
         self._child_frame: FrameType | None = None
-        self._inherited = sys.exc_info()[1]  # a process may be forked within an `except` block
 
     def is_orderly(self, exception: BaseException | None) -> bool:
         """Returns False after a failure or a signal. `exception` is the one in flight, if any."""
-        is_uncaught = hasattr(sys, "last_value") and is_in_exit_handler()
-        if self._has_failed or is_uncaught or status_of(exception):
+        if self._has_child_failed or has_failed(exception):
             return False
         return not _comes_from_signal_handler(exception)
 
@@ -118,8 +130,8 @@ class ProgramEnd:
             libc["__cxa_atexit"](libc["fflush"], None, None)
 
     def watch_multiprocessing(self) -> None:
-        """A forked process of multiprocessing ends by os._exit(), without the hooks of atexit."""
-        self.is_over = False  # newer versions of Python drop those hooks when the process begins
+        """A forked process of multiprocessing drops the inherited exit handlers."""
+        self.is_over = False  # dropping them has called finish()
         util = sys.modules.get("multiprocessing.util")
         if util is not None and not self._watches_child:
             self._watches_child = True
@@ -130,21 +142,74 @@ class ProgramEnd:
         multiprocessing = sys.modules["multiprocessing"]
         if multiprocessing.parent_process() is None:
             return
-        exception = sys.exc_info()[1]
-        own_status = 0 if exception is self._inherited else status_of(exception)
-        if self._child_frame is not None:  # newer versions of Python have handled the exception
-            own_status = self._child_frame.f_locals.get("exitcode", own_status)
-        self._has_failed = own_status != 0
+        if self._child_frame is not None:
+            self._has_child_failed = self._child_frame.f_locals.get("exitcode", 0) != 0
         if multiprocessing.get_start_method(allow_none=True) == "spawn":
-            return  # such a process has the hooks of atexit
+            return  # such a process keeps its exit handlers
         self.is_over = True
         status = self._finish()
-        if not status or own_status:
+        if status and not self._has_child_failed:
+            try:  # this is the last exit handler, and the threads have ended
+                sys.stdout.flush()
+                sys.stderr.flush()
+            finally:
+                os._exit(status)
+
+
+def _is_in_exit(frame: FrameType) -> bool:
+    """True if the result of the frame's current call is the status, as in `sys.exit(main())`."""
+    instructions = list(dis.get_instructions(frame.f_code))
+    match [own for own in instructions if own.offset > frame.f_lasti]:
+        case [call, end, *_] if call.opname == "CALL" and end.opname in _AFTER_EXIT:
+            return any(
+                own.argval in ("exit", "SystemExit") and own.line_number == call.line_number
+                for own in instructions
+            )
+    return False
+
+
+def _is_zero(status: object) -> bool:
+    return status_of(SystemExit(status)) == 0
+
+
+def _deciding_frame() -> FrameType | None:
+    """Keeps no other function's frame, whose variables may have a model that the script drops."""
+    frames = _main_frames()[::-1]
+    for frame, called in zip(frames, [*frames[1:], None]):
+        if frame.f_globals.get("__name__") == "__main__":
+            return called if called and _is_in_exit(frame) else frame
+    return None
+
+
+def _has_returned_zero(frame: FrameType) -> bool:
+    *earlier, last = (
+        own for own in dis.get_instructions(frame.f_code) if own.offset <= frame.f_lasti
+    )
+    if last.opname != "RETURN_VALUE" or last.is_jump_target:
+        return False
+    return earlier[-1].opname in _LITERALS and _is_zero(earlier[-1].argval)
+
+
+def call_at_success(function: Callable[[], None]) -> None:
+    """Calls the function at the exit, if the status is known to be 0.
+
+    A call of sys.exit() is watched. Otherwise the script must have reached its end, or the function
+    in its `sys.exit(main())` must have returned a literal None or 0. A frame that has ended still
+    shows its last instruction.
+    """
+    statuses, frame = [], _deciding_frame()
+
+    def note_status(status: object = None, /) -> None:
+        if threading.current_thread() is threading.main_thread():  # others end only themselves
+            statuses.append(status)
+        original(status)
+
+    def at_exit() -> None:
+        if hasattr(sys, "last_exc"):  # Python has printed an uncaught exception
             return
-        if not is_in_exit_handler():
-            raise SystemExit(status)  # multiprocessing catches it, and still joins the threads
-        try:  # newer versions of Python come here as the last exit handler, after the threads
-            sys.stdout.flush()
-            sys.stderr.flush()
-        finally:
-            os._exit(status)
+        has_returned = frame is not None and _has_returned_zero(frame)
+        if has_returned or (statuses and _is_zero(statuses[-1])):
+            function()
+
+    original = patches.wrap(sys, "exit", note_status)
+    atexit.register(at_exit)

@@ -24,9 +24,10 @@ from pathlib import Path
 
 from _gradfold_startup import report
 from gradfold import errors
+from gradfold._client import program_end
 from gradfold._client.client import Client
 from gradfold._client.job import Node, Part
-from gradfold._elastic import exit_status, override, program
+from gradfold._elastic import override, program
 
 Connect = Callable[..., Client]  # takes the address and the timeouts of `Client`
 
@@ -122,7 +123,7 @@ def prepare(receipt: Receipt, connect: Connect) -> None:
         report.notify(report.Kind.RECEIPT, json.dumps(dataclasses.asdict(receipt)))
         return
     if not _pending:
-        exit_status.call_at_success(_store_pending)
+        program_end.call_at_success(_store_pending)
     _pending.append((os.getpid(), receipt, connect))
 
 

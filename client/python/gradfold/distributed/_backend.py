@@ -11,6 +11,7 @@ import itertools
 import logging
 import multiprocessing.util
 import os
+import sys
 import threading
 from collections.abc import Callable, Sequence
 from typing import cast
@@ -19,11 +20,11 @@ import torch
 import torch.distributed as dist
 
 from _gradfold_startup.imports import after_import
+from gradfold._client.program_end import has_failed
 from gradfold._torch_utils import compat, internals
 from gradfold._torch_utils.devices import RECORDING, check_device
 from gradfold._torch_utils.interrupt import interrupt
 from gradfold._util import env
-from gradfold._util.failing import is_failing
 from gradfold.distributed import _callbacks, _private_servers, _shapes
 from gradfold.distributed import _collectives as collectives
 from gradfold.distributed._bootstrap import GroupKind, Topology, rendezvous
@@ -92,8 +93,8 @@ def _shutdown_all() -> None:
     for backend in backends:
         backend.begin_shutdown()
     for backend in reversed(backends):
-        backend.end(has_died=is_failing())
-    if not is_failing():
+        backend.end(has_died=has_failed(sys.exception()))
+    if not has_failed(sys.exception()):
         _private_servers.wait_for_other_machines()
 
 
@@ -175,7 +176,7 @@ class Backend(compat.Backend):
 
     def begin_shutdown(self) -> None:
         """Calls in progress are completed, unless the script ends because of an exception."""
-        if is_failing():
+        if has_failed(sys.exception()):
             self._group.stop.set()
         if not self._is_ending:
             self._is_ending = True
@@ -197,7 +198,7 @@ class Backend(compat.Backend):
             _open_backends.remove(self)
             self.begin_shutdown()
             self._queue.join()
-            if self.kind is GroupKind.DEFAULT and not (has_died or is_failing()):
+            if self.kind is GroupKind.DEFAULT and not (has_died or has_failed(sys.exception())):
                 self._end_job()
             if self.topology.servers and self._owns_servers:
                 self.topology.servers.close(has_died)
