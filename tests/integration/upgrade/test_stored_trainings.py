@@ -1,4 +1,4 @@
-# Tests _training/format_0.py.
+# Tests upgrade/format_0.py.
 """Today's workers finish the jobs of Steps and of a Trainer that the releases have begun."""
 
 import json

@@ -24,7 +24,7 @@ from torch.distributed.fsdp import fully_shard
 
 import gradfold
 from gradfold._torch_utils import streams
-from gradfold._training import data
+from gradfold._training.data import seeds
 from gradfold.distributed._work import Work
 
 nn, optim, dist = torch.nn, torch.optim, torch.distributed
@@ -225,7 +225,7 @@ def random_numbers_without_stacks():
     torch.manual_seed(7)
     expected = draws()
     traceback.format_stack = None
-    data.seed_all(7)
+    seeds.seed_all(7)
     return draws() == expected
 
 

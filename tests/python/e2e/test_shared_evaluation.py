@@ -1,7 +1,7 @@
-# Tests evaluation.py, shared_passes.py, result_cache.py, _training/traces.py.
+# Tests evaluation.py, shared_passes.py, result_cache.py, passes/traces.py.
 """Workers share an evaluation, and get the metrics of one undisturbed worker.
 
-Tests _training/shared_passes.py, result_cache.py and traces.py, and _trainer/evaluation.py.
+Tests _training/passes/shared_passes.py, result_cache.py and traces.py, and _trainer/evaluation.py.
 """
 
 import os
@@ -21,7 +21,7 @@ import evaluation_scripts as scripts
 from team import assert_near, teams_of
 
 from gradfold._elastic.loop import Coordinator
-from gradfold._training import result_cache
+from gradfold._training.passes import result_cache
 
 ALL_BATCHES = scripts.BATCHES * scripts.EVALUATIONS
 ALONE = "computes an evaluation alone"

@@ -1,4 +1,4 @@
-# Tests _training/accelerate_backward.py, findings.py, forgotten_schedulers.py, survey.py.
+# Tests checks/accelerate_backward.py, findings.py, forgotten_schedulers.py, survey.py.
 """What `Steps` refuses only in a new job, the sound scripts that look alike, and the override."""
 
 import itertools
@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, IterableDataset  # noqa: E402
 
 import gradfold  # noqa: E402
 from gradfold._elastic import libraries  # noqa: E402
-from gradfold._training import upgrade  # noqa: E402
+from gradfold._training.upgrade import adapters  # noqa: E402
 from gradfold.torch import Steps  # noqa: E402
 
 
@@ -159,7 +159,7 @@ def test_a_scheduler_of_epochs_is_refused_in_the_first_step(monkeypatch):
 
 def test_a_job_of_format_1_keeps_its_checks(monkeypatch):
     with monkeypatch.context() as earlier:
-        earlier.setattr(upgrade, "FORMAT", 1)
+        earlier.setattr(adapters, "FORMAT", 1)
         train(*new_steps(), 2)
     assert train(*new_steps(batches(last=0), rate=0.5), 3)[-1] == 2
     assert train_with_forgotten_scheduler(2) == 2

@@ -10,7 +10,7 @@ import pytest
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 
-from gradfold._training.packed_results import CannotPack, pack, unpack  # noqa: E402
+from gradfold._training.passes.packed_results import CannotPack, pack, unpack  # noqa: E402
 
 CPU = torch.device("cpu")
 MATRIX = torch.arange(12.0).reshape(3, 4) / 7

@@ -1,7 +1,7 @@
-# Tests _training/guard.py, trials.py, script.py, outside_arrays.py, extra_state.py, origin.py,
-# samples.py, sketches.py, batch_norm.py, loss_scale.py, _training/weights.py, _trainer/checks.py,
-# findings.py, forgotten.py, forgotten_averages.py, forgotten_schedulers.py, callers.py, survey.py,
-# optimizer_numbers.py, _trainer/accumulation.py, _training/accelerate_backward.py.
+# Tests checks/__init__.py, checks/guard.py, trials.py, script.py, outside_arrays.py, origin.py,
+# extra_state.py, samples.py, sketches.py, batch_norm.py, loss_scale.py, _training/weights.py,
+# _trainer/checks.py, findings.py, forgotten_averages.py, forgotten_schedulers.py,
+# callers.py, survey.py, optimizer_numbers.py, _trainer/accumulation.py, accelerate_backward.py.
 """Steps and the Trainer follow one set of rules. The script without gradfold is the oracle.
 
 Tests client/python/gradfold/_training. A new check there needs a row in situations.py, and a line
@@ -98,17 +98,22 @@ def test_a_script_is_trained_rightly_or_told_what_is_wrong(
 
 
 BOTH = ("steps", "trainer")
-GUARD, OUTSIDE = "_training.guard.Guard", "_training.outside_arrays.OutsideArrays"
+GUARD, OUTSIDE = "_training.checks.guard", "_training.checks.outside_arrays.OutsideArrays"
 # A function, what replaces it, a situation that must notice that, and in which loops.
 MUTATIONS = [
-    ("_training.guard.check_optimizers", "nothing", "sparse_adam", BOTH),
-    ("_training.guard.check_trained_weights", "nothing", "temperature_outside_of_the_model", BOTH),
-    ("_training.guard.is_check_due", "false", "average_updated_after_each_step", ["steps"]),
+    ("_training.checks.guard.check_optimizers", "nothing", "sparse_adam", BOTH),
+    (
+        "_training.checks.guard.check_trained_weights",
+        "nothing",
+        "temperature_outside_of_the_model",
+        BOTH,
+    ),
+    ("_training.checks.Checks.end_step", "nothing", "average_updated_after_each_step", ["steps"]),
     (f"{GUARD}._check_is_repeated", "nothing", "counter_in_the_forward_pass", BOTH),
     (f"{GUARD}._check_model_is_unchanged", "nothing", "saved_counter_of_calls", BOTH),
     (f"{GUARD}._try_batch_norm", "no trial", "batch_norm_with_its_own_rate", BOTH),
     (
-        f"{GUARD}.note_batch_without_gradient",
+        "_training.checks.Checks.note_batch_without_gradient",
         "nothing",
         "batch_dropped_without_a_gradient",
         ["trainer"],
@@ -116,41 +121,51 @@ MUTATIONS = [
     (f"{OUTSIDE}.find_changes", "nothing", "frozen_average_that_no_batch_reads", BOTH),
     (f"{OUTSIDE}._find_history", "no trial", "average_updated_after_each_step", BOTH),
     (f"{OUTSIDE}.begin_batches", "nothing", "array_set_from_the_step_number", ["steps"]),
-    ("_training.extra_state.ExtraState.check", "nothing", "layer_saves_its_calibration", BOTH),
     (
-        "_training.origin.Origin._compare_frozen_weights",
+        "_training.checks.extra_state.ExtraState.check",
+        "nothing",
+        "layer_saves_its_calibration",
+        BOTH,
+    ),
+    (
+        "_training.checks.origin.Origin._compare_frozen_weights",
         "nothing",
         "successor_has_other_frozen_weights",
         BOTH,
     ),
     (
-        "_training.origin.Origin._compare_survey",
+        "_training.checks.origin.Origin._compare_survey",
         "nothing",
         "successor_scales_its_images_differently",
         BOTH,
     ),
     (
-        "_training.origin.Origin._compare_trained_weights",
+        "_training.checks.origin.Origin._compare_trained_weights",
         "nothing",
         "successor_draws_other_trained_weights",
         ["trainer"],
     ),
     (
-        "_training.index_reader._SeededBatches._has_replaced",
+        "_training.data.index_reader._SeededBatches._has_replaced",
         "false",
         "transform_replaces_its_generator",
         ["steps"],
     ),
-    ("_training.forgotten_averages.Averages.check", "nothing", "forgotten_average", ["steps"]),
     (
-        "_training.forgotten_schedulers.Schedulers.check",
+        "_training.checks.forgotten_averages.Averages.check",
+        "nothing",
+        "forgotten_average",
+        ["steps"],
+    ),
+    (
+        "_training.checks.forgotten_schedulers.Schedulers.check",
         "nothing",
         "forgotten_scheduler",
         ["steps"],
     ),
     ("_training.batch_norm.Statistics.end_step", "nothing", "batch_norm", BOTH),
     (
-        "_training.accelerate_backward.Divisor._is_undivided",
+        "_training.checks.accelerate_backward.Divisor._is_undivided",
         "false",
         "accelerate_gets_an_undivided_mean",
         ["steps"],

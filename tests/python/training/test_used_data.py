@@ -1,4 +1,4 @@
-# Tests _training/used_data.py.
+# Tests checks/used_data.py.
 """Two workers whose data differ only in one step, which no survey or checkpoint can see."""
 
 import os

@@ -1,4 +1,4 @@
-"""What only a Trainer needs to continue a job of other versions: see _training/upgrade.py."""
+"""What only a Trainer needs to continue a job of other versions: see upgrade/adapters.py."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -6,8 +6,9 @@ from typing import Any
 from gradfold._elastic import adapter
 from gradfold._elastic.adapter import Lines
 from gradfold._trainer import library_options, own_batches, settings
-from gradfold._training import format_0, origin
-from gradfold._training.upgrade import Difference, JobAdapter
+from gradfold._training.checks import origin
+from gradfold._training.upgrade import format_0
+from gradfold._training.upgrade.adapters import Difference, JobAdapter
 
 
 class TrainerAdapter(JobAdapter):

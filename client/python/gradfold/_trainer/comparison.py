@@ -1,7 +1,7 @@
 """With local steps, compares a Trainer's worker with its job, to find other data, code or devices.
 
 The loop's own comparison would recompute a whole replica, which costs an outer step on top of the
-guard's trials. This one recomputes only the first local step of a replica:
+first trials. This one recomputes only the first local step of a replica:
 
 1. Each replica pushes the loss and the gradient's norm of its first local step, as metrics.
 2. Before one update, a worker computes both numbers for the replica of a different worker.

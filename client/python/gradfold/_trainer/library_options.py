@@ -18,7 +18,7 @@ from typing import Any
 from gradfold._elastic import adapter
 from gradfold._elastic.adapter import Lines
 from gradfold._elastic.log import log_line
-from gradfold._training.upgrade import Difference
+from gradfold._training.upgrade.adapters import Difference
 
 SET_KEY = "(options that the script has set)"
 

@@ -22,7 +22,7 @@ import torch
 from _gradfold_startup import patches
 from gradfold._trainer import checks
 from gradfold._training import batch_norm
-from gradfold._training.step_batches import split
+from gradfold._training.data.step_batches import split
 from gradfold._training.weights import TrainedWeights
 
 _LOSSES_BY_TOKEN = ("cispo", "dapo", "vespo")

@@ -19,7 +19,8 @@ from transformers.trainer_utils import has_length
 
 from gradfold._elastic import outer_step_limits, torch_state
 from gradfold._trainer import checks
-from gradfold._training import batch_norm, step_batches
+from gradfold._training import batch_norm
+from gradfold._training.data import step_batches
 from gradfold.local_steps import LocalSteps
 
 _USUAL_REPLICAS = 4

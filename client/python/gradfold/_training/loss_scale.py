@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import torch
 
 from _gradfold_startup import patches
-from gradfold._training import data
+from gradfold._training import references
 
 _FABRIC_MODULES = ("lightning.fabric.wrappers", "lightning_fabric.wrappers")
 
@@ -34,7 +34,9 @@ class LossScale:
     """
 
     def __init__(self, parts: Sequence[object], device: torch.device) -> None:
-        held = [own for part in parts for own in data.held_objects([part], torch.amp.GradScaler)]
+        held = [
+            own for part in parts for own in references.held_objects([part], torch.amp.GradScaler)
+        ]
         scalers = list(dict.fromkeys(held))
         listed = {id(part) for part in parts}
         self.hidden_scalers = [scaler for scaler in scalers if id(scaler) not in listed]

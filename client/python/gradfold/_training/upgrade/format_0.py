@@ -19,10 +19,10 @@ import xxhash
 
 from gradfold._elastic import state_trees
 from gradfold._elastic.adapter import Lines
-from gradfold._training import origin
-from gradfold._training.batches import Batch, floats_of
+from gradfold._training.checks import origin
+from gradfold._training.data.batches import Batch, floats_of
+from gradfold._training.data.step_batches import Position
 from gradfold._training.sketches import Sketch
-from gradfold._training.step_batches import Position
 
 _BASE_MODEL, _POSITION, _FIRST_FLOATS = "base model", "data position", "first_floats"
 _CLAMPED_NORM = 1e9  # from here on, the two formats treat the elements of a sketch differently

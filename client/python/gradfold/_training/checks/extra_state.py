@@ -9,8 +9,8 @@ Constant entries are harmless, such as the description of a layer's quantization
 
 import torch
 
-from gradfold._training.batches import leaves_of
-from gradfold._training.findings import Findings
+from gradfold._training.checks.findings import Findings
+from gradfold._training.data.batches import leaves_of
 from gradfold._training.samples import Sample, sample_of
 from gradfold._training.script import Script
 from gradfold._training.weights import saved_buffers

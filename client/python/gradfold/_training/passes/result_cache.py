@@ -31,7 +31,7 @@ from gradfold import errors
 from gradfold._client.client import Client
 from gradfold._client.job import Part
 from gradfold._elastic.loop import Coordinator
-from gradfold._training import packed_results
+from gradfold._training.passes import packed_results
 
 SHARES_MAX = 64  # of a pass. A job can have only 1,024 parts
 

@@ -9,7 +9,7 @@ from types import FrameType
 
 import torch
 
-from gradfold._training import data
+from gradfold._training import references
 from gradfold._training.script import Key, Path, children_of
 
 _DEPTH, _OBJECTS_MAX = 3, 10_000
@@ -21,7 +21,7 @@ def frames() -> Iterator[FrameType]:
     """Yields the running functions of the script, the innermost first."""
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
         is_own = str(frame.f_globals.get("__name__")).startswith("gradfold.")
-        if data.is_of_script(frame.f_code) and not is_own:
+        if references.is_of_script(frame.f_code) and not is_own:
             yield frame
 
 
@@ -41,7 +41,9 @@ def _children(value: object) -> dict[Key, object]:
         return {name: child for name, child in [*vars(value).items(), *tensors]}
     if isinstance(value, (dict, list, tuple, collections.deque)):
         first = next(iter(value.values() if isinstance(value, dict) else value), None)
-        if len(value) > (_TENSORS_MAX if isinstance(first, torch.Tensor) else data.SEARCHED_ITEMS):
+        if len(value) > (
+            _TENSORS_MAX if isinstance(first, torch.Tensor) else references.SEARCHED_ITEMS
+        ):
             return {}
     if issubclass(kind, torch.optim.lr_scheduler.LRScheduler):
         return dict(vars(value).items())

@@ -17,9 +17,9 @@ from gradfold._client import environment
 from gradfold._elastic import libraries, override
 from gradfold._elastic.log import log_line
 from gradfold._training import sketches
+from gradfold._training.data.survey import Survey
 from gradfold._training.samples import is_plain_tensor
 from gradfold._training.script import Script
-from gradfold._training.survey import Survey
 from gradfold._training.weights import saved_buffers
 from gradfold._util import env
 

@@ -8,19 +8,17 @@ from gradfold._util import env
 
 
 class Findings:
-    """The findings of one worker.
-
-    Attributes:
-        is_strict: False for a job of an earlier format, which gets warnings and continues.
-    """
+    """The findings of one worker."""
 
     def __init__(self, script: Script) -> None:
         self._script = script
-        self.is_strict = False
+        self._is_strict = False
         self._steps = range(0)  # from this worker's first step to its current one
         self._logged: set[str] = set()
 
-    def begin_step(self, step: int) -> None:
+    def begin_step(self, step: int, is_strict: bool) -> None:
+        """`is_strict` is False for a job of an earlier format, which gets only warnings."""
+        self._is_strict = is_strict
         self._steps = range(self._steps.start if self._steps else step, step + 1)
 
     def report(self, reason: str, remedy: str) -> None:
@@ -30,7 +28,7 @@ class Findings:
         that this worker has made.
         """
         accepted = environment.number(env.CONTINUE_ANYWAY)
-        if self.is_strict and (accepted is None or accepted not in self._steps):
+        if self._is_strict and (accepted is None or accepted not in self._steps):
             advice = override.advice(self._steps.stop - 1)
             raise self._script.refusal(reason, f"{remedy}. {advice}")
         if reason not in self._logged:

@@ -35,12 +35,14 @@ import xxhash
 from gradfold import errors
 from gradfold._elastic.log import log_line
 from gradfold._elastic.loop import ElasticLoop
-from gradfold._training import data, index_reader, packed_results, sketches, traces
-from gradfold._training.batches import Batch, checksum_of, floats_of
-from gradfold._training.index_reader import BatchLoader, Indices
-from gradfold._training.packed_results import CannotPack
-from gradfold._training.result_cache import SHARES_MAX, ResultCache
-from gradfold._training.survey import Digest, Survey
+from gradfold._training import sketches
+from gradfold._training.data import index_reader, loaders, seeds
+from gradfold._training.data.batches import Batch, checksum_of, floats_of
+from gradfold._training.data.index_reader import BatchLoader, Indices
+from gradfold._training.data.survey import Digest, Survey
+from gradfold._training.passes import packed_results, traces
+from gradfold._training.passes.packed_results import CannotPack
+from gradfold._training.passes.result_cache import SHARES_MAX, ResultCache
 from gradfold._training.weights import TrainedWeights
 
 NOT_INDEXED = "its loader is no DataLoader of an indexed dataset"
@@ -62,7 +64,7 @@ class Task(NamedTuple):
         snapshot: Describes the objects that `compute` must not change.
     """
 
-    loader: data.Loader
+    loader: loaders.Loader
     compute: Callable[[Batch, bool], object]
     kind: Hashable
     options: object
@@ -93,7 +95,7 @@ class _Pass:
     ) -> None:
         self._task, self._batch_loader, self._seed = task, batch_loader, seed
         self._device, self._tell_alone = device, tell_alone
-        data.seed_all(batch_loader.seed)  # a sampler may shuffle
+        seeds.seed_all(batch_loader.seed)  # a sampler may shuffle
         self.indices: list[Indices] = list(index_reader.indices_of(task.loader))
         self._cache: ResultCache | None = None
         self._workers = 1
@@ -173,7 +175,7 @@ class _Pass:
         """Computes the first of these batches, and prefetches the others."""
         start, number = time.monotonic(), numbers[0]
         batch = self._loaded.pop(number) if number in self._loaded else self._load(numbers)
-        data.seed_all(data.seed_of(self._seed, number))
+        seeds.seed_all(seeds.seed_of(self._seed, number))
         self._keep(number, self._task.compute(batch, number == len(self.indices) - 1))
         self._batch_seconds = time.monotonic() - start
         self._store_complete_shares()
@@ -248,7 +250,7 @@ class SharedPasses:
         self._told: set[str] = set()
         # For each kind of data: this worker's survey first, and whether each survey is like it
         self._surveys: dict[Hashable, dict[str, bool]] = {}
-        self._persistent: weakref.WeakKeyDictionary[data.Loader, BatchLoader]
+        self._persistent: weakref.WeakKeyDictionary[loaders.Loader, BatchLoader]
         self._persistent = weakref.WeakKeyDictionary()
 
     def begin_step(self) -> None:
@@ -272,7 +274,7 @@ class SharedPasses:
         Args:
             loop: None computes all batches here, with the same results.
         """
-        seed = data.seed_of(self._seed, "evaluation", step)
+        seed = seeds.seed_of(self._seed, "evaluation", step)
         batch_loader = self._batch_loader_of(task.loader)
         current = _Pass(task, batch_loader, seed, self._device, self.tell_alone)
         has_ended = False
@@ -286,14 +288,14 @@ class SharedPasses:
             current.close(has_failed=not has_ended)
             if not has_ended or task.loader not in self._persistent:
                 batch_loader.end_processes()
-            data.seed_all(seed)  # each worker has drawn different numbers
+            seeds.seed_all(seed)  # each worker has drawn different numbers
 
-    def _batch_loader_of(self, loader: data.Loader) -> BatchLoader:
+    def _batch_loader_of(self, loader: loaders.Loader) -> BatchLoader:
         """The seed is the same in each pass, so that persistent processes can keep it."""
         if loader in self._persistent:
             return self._persistent[loader]
-        batch_loader = BatchLoader(loader, data.seed_of(self._seed, "load an evaluation"))
-        if getattr(data.base_of(loader), "persistent_workers", False):
+        batch_loader = BatchLoader(loader, seeds.seed_of(self._seed, "load an evaluation"))
+        if getattr(loaders.base_of(loader), "persistent_workers", False):
             self._persistent[loader] = batch_loader
         return batch_loader
 

@@ -11,17 +11,11 @@ their data in this way. Random numbers have three sources:
 Any other source shows when the first batches are read twice, and is refused before step 0.
 """
 
-import collections
 import contextlib
-import copy
 import dis
-import functools
-import itertools
-import operator
 import random
-import sysconfig
 import types
-from collections.abc import Callable, Generator, Hashable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any, Protocol, TypeGuard
 
 import numpy as np
@@ -29,225 +23,16 @@ import torch
 import xxhash
 from torch.utils.data import DataLoader, IterableDataset
 
-from gradfold._arrays.leaves import is_instance
-from gradfold._torch_utils import internals
-from gradfold._training import sketches
-from gradfold._training.batches import Batch, add_to_checksum, checksum_of, floats_of
-from gradfold._training.survey import Survey
+from gradfold._training import references, sketches
+from gradfold._training.data import seeds
+from gradfold._training.data.batches import Batch, add_to_checksum, checksum_of, floats_of
+from gradfold._training.data.survey import Survey
 
 Loader = Iterable[Batch]  # a DataLoader, a library's wrapper of one, or any other iterable
-RandomGenerator = torch.Generator | np.random.Generator | np.random.RandomState | random.Random
-_Restore = Callable[[], object]  # gives a generator an earlier state again
 
-_GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
-_NOT_SEARCHED = (
-    str,
-    bytes,
-    int,
-    float,
-    torch.Tensor,
-    np.ndarray,
-    types.ModuleType,
-    random.SystemRandom,
-)
-_NOT_SEARCHED_OF_TRANSFORMERS = (
-    ("transformers.trainer", "Trainer"),
-    ("transformers.modeling_utils", "PreTrainedModel"),
-    ("transformers.tokenization_utils_base", "PreTrainedTokenizerBase"),
-)
-_NOT_SEARCHED_PACKAGES = (
-    "accelerate.state",
-    "fsspec",
-    "gradfold.",
-    "logging",
-    "multiprocess",
-    "pyarrow",
-)
-SEARCHED_ITEMS = 200  # a longer container has rows of data
 _SCRIPT_SEED_MAX = 2**32  # of PyTorch; its default seed, and one from the system, are larger
 _END = object()
 FIRST_STEP_KEY = "the data of the first step"  # of the settings, before format 2
-
-Path = tuple[str | int, ...]  # the names and positions that lead from one object to another
-
-
-def seed_of(seed: int, *place: Hashable) -> int:
-    """Derives the seed for a place in the training, such as ("batch", step, index)."""
-    return xxhash.xxh32_intdigest(repr((seed, *place)).encode())
-
-
-def seed_all(seed: int) -> None:
-    """Seeds the global generators of Python, NumPy and PyTorch."""
-    random.seed(seed)
-    np.random.seed(seed)
-    # torch.manual_seed() formats the stack for each kind of device that the process does not use,
-    # which takes up to 0.3 ms in PyTorch 2.16.
-    torch.default_generator.manual_seed(seed)
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        torch.cuda.manual_seed_all(seed)
-    elif torch.accelerator.is_available() and not internals.is_fork_of_cuda_process():
-        torch.manual_seed(seed)
-
-
-# -- Generators that the data holds ----------------------------------------------------------------
-
-
-def _used_names(code: types.CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, types.CodeType):
-            yield from _used_names(constant)
-
-
-def is_of_script(code: types.CodeType) -> bool:
-    """False for the code of an installed library, or of Python itself."""
-    path = code.co_filename
-    return "-packages" not in path and not path.startswith(
-        (sysconfig.get_path("stdlib"), "<frozen")
-    )
-
-
-def _variables_of(function: types.FunctionType) -> Iterator[object]:
-    """A script's transform often uses a global variable. Those of libraries are not searched."""
-    if not is_of_script(function.__code__):
-        return
-    yield from map(function.__globals__.get, _used_names(function.__code__))
-    yield from function.__defaults__ or ()
-    for cell in function.__closure__ or ():
-        with contextlib.suppress(ValueError):  # the variable has no value yet
-            yield cell.cell_contents
-
-
-def _items_of(container: Iterable[object]) -> list[object]:
-    items = container.values() if isinstance(container, dict) else container
-    return list(itertools.islice(items, SEARCHED_ITEMS))
-
-
-def references_of(value: object) -> Iterable[tuple[str | int, object]]:
-    """Returns the values that `value` refers to, each after its name or its position."""
-    if isinstance(value, (dict, list, tuple)):
-        return enumerate(_items_of(value))
-    if isinstance(value, types.FunctionType):
-        return enumerate(_variables_of(value))
-    if isinstance(value, types.MethodType):
-        return enumerate((value.__self__, value.__func__))
-    if isinstance(value, functools.partial):
-        return enumerate((value.func, value.args, value.keywords))
-    if isinstance(value, type):
-        kinds = (types.FunctionType, *_GENERATORS)
-        parts = [(name, part) for name, part in vars(value).items() if isinstance(part, kinds)]
-        return [*parts, *enumerate(value.__bases__)]
-    return [*getattr(value, "__dict__", {}).items(), ("__class__", type(value))]
-
-
-def _is_searched(value: object) -> bool:
-    if isinstance(value, _NOT_SEARCHED) or type(value).__module__.startswith(
-        _NOT_SEARCHED_PACKAGES
-    ):
-        return False
-    return not any(is_instance(value, *name) for name in _NOT_SEARCHED_OF_TRANSFORMERS)
-
-
-def _search(root: object, kinds: type | tuple[type, ...]) -> Iterator[tuple[Path, object, object]]:
-    """Yields the path, the holder and each object that `root` leads to. It stops at those kinds."""
-    seen = {id(root): root}
-    queue: collections.deque[tuple[Path, object]] = collections.deque([((), root)])
-    while queue:
-        holder_path, holder = queue.popleft()
-        for name, value in references_of(holder):
-            if id(value) in seen or not _is_searched(value):
-                continue
-            seen[id(value)] = value
-            path = (*holder_path, name)
-            yield path, holder, value
-            if not isinstance(value, kinds):
-                queue.append((path, value))
-
-
-def all_objects(root: object) -> Iterator[tuple[Path, object]]:
-    """Yields each object that `root` leads to, also through the variables of a script's code."""
-    return ((path, value) for path, _, value in _search(root, ()))
-
-
-def held_objects[Kind](root: object, kind: type[Kind]) -> Iterator[Kind]:
-    """Yields each object of that class that `root` leads to."""
-    return (value for _, _, value in _search(root, kind) if isinstance(value, kind))
-
-
-class GeneratorSearch:
-    """The generators that `root` leads to, by their paths.
-
-    A search is too slow for each batch, so this also notes what the searched objects contained.
-    Global variables are not noted, and neither are rows of data, which are too many.
-    """
-
-    def __init__(self, root: object) -> None:
-        self.generators: dict[Path, RandomGenerator] = {}
-        self._contents: list[tuple[Iterable[object], list[object]]] = []
-        ids_of_rows = set()
-        for path, holder, value in _search(root, _GENERATORS):
-            container, has_rows = getattr(value, "__dict__", None), False
-            if isinstance(value, (dict, list, tuple)):
-                container, has_rows = value, len(value) > SEARCHED_ITEMS
-            if isinstance(value, _GENERATORS):
-                self.generators[path] = value
-            elif id(holder) in ids_of_rows or has_rows:
-                ids_of_rows.add(id(value))
-            elif isinstance(container, (dict, list)):
-                self._contents.append((container, _items_of(container)))
-
-    def is_outdated(self) -> bool:
-        """A changed counter or a cached tensor does not count, because it holds no generator."""
-        for container, earlier in self._contents:
-            items = _items_of(container)
-            if len(items) == len(earlier) and all(map(operator.is_, items, earlier)):
-                continue
-            changes = (new for new, old in itertools.zip_longest(items, earlier) if new is not old)
-            if any(new is not None and _is_searched(new) for new in changes):
-                return True
-        return False
-
-
-def _held_generators(root: object) -> Iterator[tuple[object, RandomGenerator]]:
-    """Yields each generator that `root` leads to, after the object that holds it."""
-    for _, holder, value in _search(root, _GENERATORS):
-        if isinstance(value, _GENERATORS):
-            yield holder, value
-
-
-def state_key(generator: RandomGenerator) -> bytes | float:
-    """Returns a value that is equal for generators in equal states."""
-    if isinstance(generator, torch.Generator):
-        return bytes(generator.get_state().numpy())
-    return float(copy.deepcopy(generator).random())
-
-
-def _save_state(generator: RandomGenerator) -> _Restore:
-    if isinstance(generator, np.random.Generator):
-        bits = generator.bit_generator
-        return functools.partial(setattr, bits, "state", bits.state)
-    if isinstance(generator, random.Random):
-        return functools.partial(generator.setstate, generator.getstate())
-    set_state: Callable[..., object] = generator.set_state  # PyTorch and NumPy use the same names
-    return functools.partial(set_state, generator.get_state())
-
-
-def set_seed(generator: RandomGenerator, seed: int) -> None:
-    if isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = type(generator.bit_generator)(seed).state
-    elif isinstance(generator, torch.Generator):
-        generator.manual_seed(seed)
-    else:
-        generator.seed(seed)
-
-
-def _lacks_seed(generator: np.random.Generator) -> bool:
-    """Without a seed, NumPy takes 128 bits from the system. Before version 2, so does a copy."""
-    entropy = getattr(getattr(generator.bit_generator, "seed_seq", None), "entropy", 0)
-    return isinstance(entropy, int) and entropy >= 2**64 and not np.__version__.startswith("1.")
-
-
-# -- Readers ---------------------------------------------------------------------------------------
 
 
 class FabricLoader(Protocol):
@@ -275,7 +60,7 @@ def _data_loaders_in(loader: Loader) -> list[DataLoader[object]]:
     base = base_of(loader)
     if isinstance(base, DataLoader):
         return [base]
-    bases = (base_of(held) for held in held_objects(base, DataLoader))
+    bases = (base_of(held) for held in references.held_objects(base, DataLoader))
     return [held for held in bases if isinstance(held, DataLoader)]
 
 
@@ -310,7 +95,7 @@ def without_traces(loader: Loader) -> Iterator[None]:
             restore.callback(attributes.update, counters)
         restore.callback(random.setstate, random.getstate())
         restore.callback(np.random.set_state, np.random.get_state())
-        restore.callback(_save_state(torch.default_generator))
+        restore.callback(seeds.save_state(torch.default_generator))
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             restore.callback(torch.cuda.set_rng_state_all, torch.cuda.get_rng_state_all())
         restore.callback(_abandon_pass, loader)
@@ -343,7 +128,9 @@ def peek(loader: Loader) -> Batch | None:
 
 
 def _assigns_attribute(function: object) -> bool:
-    if not isinstance(function, types.FunctionType) or not is_of_script(function.__code__):
+    if not isinstance(function, types.FunctionType) or not references.is_of_script(
+        function.__code__
+    ):
         return False
     return any(
         own.opname in ("STORE_ATTR", "STORE_GLOBAL") for own in dis.get_instructions(function)
@@ -385,10 +172,8 @@ class Reader:
     ) -> None:
         self._loader, self._seed = loader, seed
         self._accumulation, self._refusal = accumulation, refusal
-        self._seeds: list[
-            tuple[RandomGenerator, int]
-        ] = []  # each held one, with its seed for epoch 0
-        self._given: list[_Restore] = []  # the states of the held generators before the job
+        self._seeds: list[tuple[seeds.RandomGenerator, int]] = []  # each with its seed for epoch 0
+        self._given: list[seeds.Restore] = []  # the states of the held generators before the job
         base = base_of(loader)
         self._data_loaders = _data_loaders_in(loader)
         self.processes: int = sum(held.num_workers for held in self._data_loaders)
@@ -470,8 +255,8 @@ class Reader:
     def _new_iterator(self) -> Iterator[Batch]:
         return iter(self._loader)
 
-    def _check_stream_has_seed(self, generator: RandomGenerator) -> None:
-        if isinstance(generator, np.random.Generator) and _lacks_seed(generator):
+    def _check_stream_has_seed(self, generator: seeds.RandomGenerator) -> None:
+        if isinstance(generator, np.random.Generator) and seeds.lacks_seed(generator):
             raise self._refusal(
                 "its stream is shuffled or mixed without a seed, so no other worker could read the "
                 "same data. set_seed() does not reach a stream: write shuffle(seed=0), or "
@@ -481,24 +266,24 @@ class Reader:
     def _adopt_generators(self, loader: Loader) -> bool:
         """Returns True if anything but a sampler holds a generator."""
         next_numbers: dict[bytes | float, int] = {}
-        for holder, generator in _held_generators(loader):
+        for holder, generator in seeds.held_generators(loader):
             if type(holder).__module__.startswith("datasets."):
                 self._check_stream_has_seed(generator)
                 continue
-            self._given.append(_save_state(generator))
+            self._given.append(seeds.save_state(generator))
             is_of_sampler = isinstance(holder, (torch.utils.data.Sampler, type(loader)))
             if isinstance(generator, torch.Generator) and is_of_sampler:
                 seed = generator.initial_seed()  # so the first epoch has the script's own order
                 self._seeds.append(
                     (
                         generator,
-                        seed if seed < _SCRIPT_SEED_MAX else seed_of(self._seed, "sampler"),
+                        seed if seed < _SCRIPT_SEED_MAX else seeds.seed_of(self._seed, "sampler"),
                     )
                 )
                 continue
             # Equal generators stay equal, such as one for images and one for their masks.
-            number = next_numbers.setdefault(state_key(generator), len(next_numbers))
-            self._seeds.append((generator, seed_of(self._seed, "generator", number)))
+            number = next_numbers.setdefault(seeds.state_key(generator), len(next_numbers))
+            self._seeds.append((generator, seeds.seed_of(self._seed, "generator", number)))
         return bool(next_numbers)
 
     def close(self) -> None:
@@ -512,10 +297,10 @@ class Reader:
     def begin_epoch(self, epoch: int, purpose: str = "job") -> None:
         self.epoch, self.batches, self._purpose = epoch, 0, purpose
         self._hasher = xxhash.xxh32()
-        self._after_last_read: list[_Restore] = []
+        self._after_last_read: list[seeds.Restore] = []
         for generator, seed in self._seeds:
-            set_seed(generator, (seed + epoch) % _SCRIPT_SEED_MAX)
-        seed_all(seed_of(self._seed, purpose, epoch))
+            seeds.set_seed(generator, (seed + epoch) % _SCRIPT_SEED_MAX)
+        seeds.seed_all(seeds.seed_of(self._seed, purpose, epoch))
 
     def open_epoch(self, epoch: int, purpose: str = "job") -> Iterator[Batch]:
         """Begins an epoch, and returns the iterator for `read()`."""
@@ -530,11 +315,11 @@ class Reader:
         for restore in self._after_last_read:
             restore()
         while len(batches) < count:
-            seed_all(seed_of(self._seed, self._purpose, self.epoch, self.batches))
+            seeds.seed_all(seeds.seed_of(self._seed, self._purpose, self.epoch, self.batches))
             if (batch := next(iterator, _END)) is _END:
                 break
             self.batches += 1
             add_to_checksum(self._hasher, batch, with_floats=False)
             batches.append(batch)
-        self._after_last_read = [_save_state(generator) for generator, _ in self._seeds]
+        self._after_last_read = [seeds.save_state(generator) for generator, _ in self._seeds]
         return batches

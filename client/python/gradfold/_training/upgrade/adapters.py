@@ -11,8 +11,10 @@ from gradfold import errors
 from gradfold._elastic import adapter, state_trees
 from gradfold._elastic.adapter import Lines
 from gradfold._elastic.loop import ElasticLoop
-from gradfold._training import data, format_0, origin, used_data
+from gradfold._training.checks import origin, used_data
+from gradfold._training.data import loaders
 from gradfold._training.sketches import Sketch
+from gradfold._training.upgrade import format_0
 
 # Raise the number if a job's state or its bits change, and keep a file like format_0.py for each
 # lower number. A job without this setting has format 0. Format 1 differs from format 2 only in its
@@ -90,7 +92,7 @@ class JobAdapter(adapter.Adapter):
         stated = {FORMAT_KEY: str(job_format)} if job_format > 0 else {}
         lines = adapter.lines_of(self.settings) | stated
         if job_format >= 2:
-            lines.pop(data.FIRST_STEP_KEY, None)
+            lines.pop(loaders.FIRST_STEP_KEY, None)
         return lines
 
     def difference(self, key: str, of_job: Lines, own: Lines) -> Difference | None:

@@ -11,7 +11,7 @@ import torch
 
 from _gradfold_startup import patches
 from gradfold._elastic.log import log_line
-from gradfold._training.findings import Findings
+from gradfold._training.checks.findings import Findings
 
 _REASON = (
     "accelerator.backward() does not divide the loss, because the Accelerator has "
@@ -25,7 +25,7 @@ _REMEDY = (
 _watchers: list[Callable[[torch.Tensor], None]] = []  # each gets accelerator.backward()'s losses
 
 
-def state() -> Any:
+def _state() -> Any:
     """Returns the accumulation's state in Accelerate, or None if the script has no Accelerator."""
     module = sys.modules.get("accelerate.state")
     return module.GradientState() if module and module.is_initialized() else None
@@ -57,14 +57,21 @@ class Divisor:
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
-        """Notes the losses that accelerator.backward() gets within the block."""
+        """Notes the losses that accelerator.backward() gets within the block, which is a batch."""
         self._losses = []
         with contextlib.ExitStack() as stack:
-            if not self._has_checked and state() is not None:
+            if not self._has_checked and _state() is not None:
                 _wrap_backward()
                 _watchers.append(self._losses.append)
                 stack.callback(_watchers.remove, self._losses.append)
             yield
+        accelerate = _state()
+        if accelerate is not None and not accelerate.sync_gradients:
+            raise RuntimeError(
+                "cannot use accelerator.accumulate() with Steps, which accumulates the gradients "
+                "itself. Remove that line, and move optimizer.step() behind the loop over "
+                "steps.batches()"
+            )
 
     def check(
         self, reported: torch.Tensor | float | None, count_batches: Callable[[], int]
@@ -75,7 +82,7 @@ class Divisor:
             reported: The sum of what `Steps.report()` has got.
             count_batches: Returns the number of batches in the step, which can be short.
         """
-        accelerate = state()
+        accelerate = _state()
         if self._has_checked or accelerate is None or accelerate.num_steps == self._accumulation:
             self._has_checked = True
             return

@@ -11,9 +11,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from gradfold._training.batches import Batch, checksum_of
-from gradfold._training.findings import Findings
-from gradfold._training.origin import Origin
+from gradfold._training.checks.findings import Findings
+from gradfold._training.data.batches import checksum_of
 
 Digits = npt.NDArray[np.float32]
 
@@ -28,10 +27,6 @@ class Unsupported(Exception):
     """The job is older than format 2, so its gradients have no such array."""
 
 
-def checksum_of_batch(batch: Batch) -> int:
-    return checksum_of(batch, with_floats=False)
-
-
 def digits_of(checksums: Sequence[int], share: range) -> Digits:
     """Returns what a micro-batch pushes. `checksums` are those of the step's batches."""
     checksum = checksum_of([share.start, checksums[share.start : share.stop]])
@@ -39,19 +34,11 @@ def digits_of(checksums: Sequence[int], share: range) -> Digits:
 
 
 def compare(
-    sums: Mapping[str, Any],
-    checksums: Sequence[int],
-    shares: Sequence[range],
-    origin: Origin,
-    findings: Findings,
+    sums: Mapping[str, Any], checksums: Sequence[int], shares: Sequence[range], findings: Findings
 ) -> None:
-    """Refuses the step if its gradients come from batches that differ from this worker's.
-
-    Does nothing if the worker has missed the step's sums, or if its different data was accepted
-    when it joined, because it may then replay steps that were computed from the earlier data.
-    """
+    """Refuses the step if its gradients come from batches that differ from this worker's."""
     total = sums.get(KEY)
-    if total is None or not total.any() or origin.other_data_at is not None:
+    if total is None or not total.any():  # an older job, or the worker has missed the sums
         return
     own = sum(digits_of(checksums, share) for share in shares if share.start < len(checksums))
     if not np.array_equal(total, own):

@@ -15,8 +15,8 @@ import types
 import numpy as np
 import torch
 
-from gradfold._training import data, script
-from gradfold._training.batches import checksum_of
+from gradfold._training import references, script
+from gradfold._training.data.batches import checksum_of
 from gradfold._training.samples import is_plain_tensor, sample_of
 
 _ELEMENTS_MAX = 1 << 16  # of a larger array, only a sample is compared
@@ -46,7 +46,9 @@ def _is_code_of_script(value: object) -> bool:
         value = value.func if isinstance(value, functools.partial) else value.__func__
     if not isinstance(value, types.FunctionType):
         return False
-    return data.is_of_script(value.__code__) and not str(value.__module__).startswith("gradfold.")
+    return references.is_of_script(value.__code__) and not str(value.__module__).startswith(
+        "gradfold."
+    )
 
 
 def _is_harmless(key: object) -> bool:
@@ -71,9 +73,9 @@ def snapshot_of(searched: script.Script, function: object = None) -> Snapshot:
     # A method or a function may change global variables, and those of its closure.
     classes = dict.fromkeys(type(value) for value in held.values() if hasattr(value, "__dict__"))
     code = [function, *filter(_is_code_of_script, held.values()), *classes]
-    for first in range(0, len(code), data.SEARCHED_ITEMS):
-        for place, value in data.all_objects(code[first : first + data.SEARCHED_ITEMS]):
-            described = [_describe(own) for _, own in data.references_of(value)]
+    for first in range(0, len(code), references.SEARCHED_ITEMS):
+        for place, value in references.all_objects(code[first : first + references.SEARCHED_ITEMS]):
+            described = [_describe(own) for _, own in references.references_of(value)]
             snapshot["a variable of the script", (first, place)] = described
     return snapshot
 

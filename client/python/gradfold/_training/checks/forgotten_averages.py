@@ -12,8 +12,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gradfold._training import callers
-from gradfold._training.findings import Findings
+from gradfold._training.checks import callers
+from gradfold._training.checks.findings import Findings
 from gradfold._training.samples import Sample, is_plain_tensor, sample_of
 from gradfold._training.script import Path, Script, path_text
 

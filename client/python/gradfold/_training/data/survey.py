@@ -18,7 +18,7 @@ import torch
 import xxhash
 
 from gradfold._training import sketches
-from gradfold._training.batches import Batch, add_to_checksum, floats_of, leaves_of
+from gradfold._training.data.batches import Batch, add_to_checksum, floats_of, leaves_of
 
 BATCHES_MAX = 20_000
 _SECONDS_MAX = 2.0

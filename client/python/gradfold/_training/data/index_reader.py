@@ -19,14 +19,15 @@ from typing import NamedTuple, cast
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, default_collate
 
-from gradfold._training import data, survey
-from gradfold._training.batches import Batch, copy_of
+from gradfold._training import references
+from gradfold._training.data import loaders, seeds, survey
+from gradfold._training.data.batches import Batch, copy_of
 
 _OPTIONS = "num_workers", "pin_memory", "timeout", "multiprocessing_context", "prefetch_factor"
 _SURVEYED_ROWS_MAX = 200_000  # a survey chooses among the first rows of the sampler
 
-# Generators, each with the `data.state_key()` that it had when it was first seen.
-_KnownGenerators = dict[data.Path, tuple[data.RandomGenerator, bytes | float]]
+# Generators, each with the `seeds.state_key()` that it had when it was first seen.
+_KnownGenerators = dict[references.Path, tuple[seeds.RandomGenerator, bytes | float]]
 Indices = object  # what a sampler yields for one batch
 
 
@@ -61,7 +62,7 @@ class _SeededBatches(Dataset[_Loaded | None]):
         self._is_batched = loader.batch_sampler is not None
         self._seed = seed
         self.generators = generators
-        self._search: data.GeneratorSearch | None = None
+        self._search: seeds.GeneratorSearch | None = None
 
     def start_process(self, process: int) -> None:
         """The script's code expects its own dataset in get_worker_info()."""
@@ -76,10 +77,10 @@ class _SeededBatches(Dataset[_Loaded | None]):
         creates, and under spawn it has its own global variables.
         """
         earlier = self._search.generators if self._search else {}
-        self._search = data.GeneratorSearch((self._dataset, self._collate))
+        self._search = seeds.GeneratorSearch((self._dataset, self._collate))
         keys = {id(generator): key for generator, key in self.generators.values()}
         self.generators = {
-            path: (held, keys[id(held)] if id(held) in keys else data.state_key(held))
+            path: (held, keys[id(held)] if id(held) in keys else seeds.state_key(held))
             for path, held in self._search.generators.items()
         }
         return any(path not in earlier for path in self.generators)
@@ -113,11 +114,11 @@ class _SeededBatches(Dataset[_Loaded | None]):
         start = time.monotonic()
         # A seed follows from the path, because each process may have created different generators.
         # Equal generators stay equal, such as one for images and one for their masks.
-        first_paths: dict[bytes | float, data.Path] = {}
+        first_paths: dict[bytes | float, references.Path] = {}
         for path, (generator, key) in self.generators.items():
             first_path = first_paths.setdefault(key, path)
-            data.set_seed(generator, data.seed_of(self._seed, request.number, first_path))
-        data.seed_all(data.seed_of(self._seed, request.number))
+            seeds.set_seed(generator, seeds.seed_of(self._seed, request.number, first_path))
+        seeds.seed_all(seeds.seed_of(self._seed, request.number))
         if not self._is_batched:
             samples = self._dataset[request.indices]
         elif get_rows := getattr(self._dataset, "__getitems__", None):
@@ -132,17 +133,17 @@ def _unchanged(loaded: object) -> object:
     return loaded
 
 
-def can_read(loader: data.Loader) -> bool:
+def can_read(loader: loaders.Loader) -> bool:
     """True for a DataLoader of an indexed dataset, whose batches can be loaded in any order.
 
     A subclass with its own `__iter__` may do anything with the indices.
     """
-    base = data.base_of(loader)
+    base = loaders.base_of(loader)
     if not isinstance(base, DataLoader) or type(base).__iter__ is not DataLoader.__iter__:
         return False
     if isinstance(base.dataset, IterableDataset):
         return False
-    if loader is base or data.is_of_fabric(loader):
+    if loader is base or loaders.is_of_fabric(loader):
         return True
     return type(loader).__name__ == "DataLoaderShard" and not getattr(loader, "skip_batches", 0)
 
@@ -152,9 +153,9 @@ def loader_of(batches: Sequence[Batch]) -> DataLoader[Batch]:
     return DataLoader(cast(Dataset[Batch], batches), batch_size=None, collate_fn=_unchanged)
 
 
-def indices_of(loader: data.Loader) -> Iterator[Indices]:
+def indices_of(loader: loaders.Loader) -> Iterator[Indices]:
     """Yields the indices of each batch of a loader that `can_read()`."""
-    base = cast(DataLoader[object], data.base_of(loader))
+    base = cast(DataLoader[object], loaders.base_of(loader))
     sampler = base.sampler if base.batch_sampler is None else base.batch_sampler
     return map(copy.copy, sampler)  # a sampler may fill one list again and again
 
@@ -168,7 +169,7 @@ class BatchLoader:
         seed: The random numbers of a batch follow from this seed and the batch's number.
     """
 
-    def __init__(self, loader: data.Loader, seed: int = 0) -> None:
+    def __init__(self, loader: loaders.Loader, seed: int = 0) -> None:
         self._loader, self.seed = weakref.ref(loader), seed
         batches = _SeededBatches(self._base, 0, {})
         batches.find_generators()  # before any use, when equal generators are still equal
@@ -180,7 +181,7 @@ class BatchLoader:
 
     @property
     def _base(self) -> DataLoader[object]:
-        return cast(DataLoader[object], data.base_of(cast(data.Loader, self._loader())))
+        return cast(DataLoader[object], loaders.base_of(cast(loaders.Loader, self._loader())))
 
     @property
     def depth(self) -> int:
@@ -254,7 +255,7 @@ class BatchLoader:
             sampler=requests,
             collate_fn=_unchanged,
             worker_init_fn=batches.start_process,
-            generator=torch.Generator().manual_seed(data.seed_of(seed, "processes", process_seed)),
+            generator=torch.Generator().manual_seed(seeds.seed_of(seed, "processes", process_seed)),
             **{name: getattr(self._base, name) for name in _OPTIONS},
         )
         return iter(fetcher)
@@ -285,7 +286,7 @@ class BatchLoader:
         device = None if loader is self._base else getattr(loader, "device", None)
         if device is None:
             return batch
-        if data.is_of_fabric(loader):
+        if loaders.is_of_fabric(loader):
             fabric = sys.modules[type(loader).__module__]
             return fabric.move_data_to_device(batch, device)
         from accelerate.utils import send_to_device
@@ -293,7 +294,7 @@ class BatchLoader:
         return send_to_device(batch, device)
 
 
-class IndexReader(data.Reader):
+class IndexReader(loaders.Reader):
     """A reader whose `read()` returns the indices of the batches.
 
     Attributes:
@@ -301,7 +302,11 @@ class IndexReader(data.Reader):
     """
 
     def __init__(
-        self, loader: data.Loader, seed: int, accumulation: int, refusal: Callable[[str], Exception]
+        self,
+        loader: loaders.Loader,
+        seed: int,
+        accumulation: int,
+        refusal: Callable[[str], Exception],
     ) -> None:
         self.batch_loader = BatchLoader(loader)
         super().__init__(loader, seed, accumulation, refusal)
@@ -313,7 +318,7 @@ class IndexReader(data.Reader):
 
     def _new_iterator(self) -> Iterator[Indices]:
         self.batch_loader.end_processes()
-        self.batch_loader.seed = data.seed_of(self._seed, "load", self.epoch)
+        self.batch_loader.seed = seeds.seed_of(self._seed, "load", self.epoch)
         return indices_of(self._loader)
 
     def _batches_to_survey(self) -> Generator[Batch]:

@@ -8,10 +8,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Protocol
 
 from gradfold._elastic.log import log_line
-from gradfold._training import data, index_reader, used_data
-from gradfold._training.batches import Batch, checksum_of, copy_of
-from gradfold._training.findings import Findings
-from gradfold._training.index_reader import IndexReader
+from gradfold._training.data import index_reader, loaders
+from gradfold._training.data.batches import Batch, checksum_of, copy_of
+from gradfold._training.data.index_reader import IndexReader
 
 _SKIPPING_SECONDS = 10  # between two progress messages
 
@@ -113,15 +112,15 @@ class StepBatches:
 
     def __init__(
         self,
-        loader: data.Loader,
+        loader: loaders.Loader,
         seed: int,
         accumulation: int,
         refusal: Callable[[str], Exception],
-        findings: Findings,
+        report: Callable[[str, str], None],
     ) -> None:
-        kind = IndexReader if index_reader.can_read(loader) else data.Reader
+        kind = IndexReader if index_reader.can_read(loader) else loaders.Reader
         self._reader = reader = kind(loader, seed, accumulation, refusal)
-        self._accumulation, self._findings = accumulation, findings
+        self._accumulation, self._report = accumulation, report
         self.settings = dict(reader.settings)
         if not isinstance(reader, IndexReader):
             self.settings["dataloader_num_workers"] = reader.processes
@@ -146,7 +145,7 @@ class StepBatches:
             self._has_ended = not items
             self._items += items
             self._checksums += [self._reader.checksum] * len(items)
-            self.batch_checksums += map(used_data.checksum_of_batch, items)
+            self.batch_checksums += [checksum_of(item, with_floats=False) for item in items]
         return len(self._items) >= count
 
     def go_to(
@@ -215,7 +214,7 @@ class StepBatches:
             is_wrong = self._reader.needs_persistent_processes()
             self._open_epoch(epoch)
         if is_wrong:
-            self._findings.report(reason, remedy)
+            self._report(reason, remedy)
         else:
             log_line(f"{reason}. {remedy}", is_warning=True)
 

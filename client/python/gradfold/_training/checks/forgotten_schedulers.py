@@ -20,8 +20,8 @@ from torch.optim import lr_scheduler
 
 from _gradfold_startup import patches
 from gradfold._elastic import torch_state
-from gradfold._training import callers
-from gradfold._training.findings import Findings
+from gradfold._training.checks import callers
+from gradfold._training.checks.findings import Findings
 from gradfold._training.script import Path, Script, path_text
 
 _CLASS_NAMES = re.compile("Schedule|Warm[uU]p|Noam|LR$")  # of schedulers outside of PyTorch

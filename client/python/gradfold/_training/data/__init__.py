@@ -1,0 +1,1 @@
+"""Reads batches so that every worker gets the same ones."""
