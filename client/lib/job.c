@@ -120,6 +120,9 @@ static void job_snapshot_fill(struct job_snapshot *snapshot)
         .has_overflowed = status->has_overflowed,
         .overflowed_node = status->overflowed,
         .version = status->version,
+        .training = spec->training != 0 ? spec->training : status->job_id,
+        .given_names = spec->given_names,
+        .sums_by_default = spec->sums_by_default,
     };
     if (spec->spread != NULL)
         job_show_model(snapshot, spec->spread);

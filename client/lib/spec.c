@@ -71,6 +71,8 @@ static void spec_write_rules(Gradfold__V1__JobSpec *message, const gf_job_args *
     SET(message, internal, args->internal);
     SET_IF_GIVEN(message, holds_weights, args->holds_weights);
     SET_IF_GIVEN(message, initial_version, args->initial_version);
+    SET_IF_GIVEN(message, training, args->training);
+    message->given_names = (char *)(uintptr_t)args->given_names;
 }
 
 gf_code spec_message_init(struct spec_message *spec, const gf_job_args *args, gf_error *error)

@@ -84,6 +84,8 @@ struct part_spec {
     const char *job;
     const char *name;         /* name of the part; "" for the only part of most jobs */
     uint64_t initial_version; /* the first round of a part that holds weights */
+    uint64_t training;        /* as in struct part */
+    const char *given_names;  /* as in struct part */
     uint32_t number;          /* decides which of several servers has the part */
     /* The part is for coordination, and its sums are of no interest to users. */
     bool internal;

@@ -222,6 +222,16 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
         put_bytes(room, &spread, sizeof spread);
 }
 
+/* Ends the entry of a part with weights. It is optional, and a server may ignore it. */
+static void put_origin(struct entry_room *room, const struct part_spec *spec)
+{
+    if (spec->training == 0 && spec->given_names == NULL)
+        return;
+    put_bytes(room, &spec->training, sizeof spec->training);
+    if (spec->given_names != NULL)
+        put_name(room, spec->given_names);
+}
+
 static void put_elastic_spec(struct entry_room *room, const struct elastic_spec *from)
 {
     const struct entry_elastic_spec spec = {from->microbatches, from->rounding,
@@ -352,6 +362,7 @@ void entry_write(struct entry_room *room, const struct record *record)
         put_bytes(room, &record->uid, sizeof record->uid);
         if (record->spec->has_elastic_spec)
             put_elastic_spec(room, &record->spec->elastic_spec);
+        put_origin(room, record->spec);
         break;
     case RECORD_PUSH:
     case RECORD_BLOB:
@@ -594,6 +605,11 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
     spec->is_elastic = spec->has_elastic_spec = (part->flags & PART_HAS_ELASTIC_SPEC) != 0;
     if (spec->has_elastic_spec && !get_elastic_spec(rest, &spec->elastic_spec))
         return too_short;
+    const uint64_t *training = spec->rules.holds_weights ? get_bytes(rest, sizeof *training) : NULL;
+    if (training != NULL) {
+        spec->training = *training;
+        spec->given_names = get_name(rest);
+    }
     return NULL;
 }
 

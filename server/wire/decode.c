@@ -51,6 +51,8 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
         .is_elastic = from->elastic,
         .round_bytes = from->round_bytes,
         .initial_version = from->initial_version,
+        .training = from->holds_weights ? from->training : 0,
+        .given_names = from->holds_weights ? from->given_names : NULL,
         .nodes = nodes,
         .n_nodes = from->n_nodes,
         .rules = {.world_size = from->world_size,

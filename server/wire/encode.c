@@ -168,6 +168,10 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
     SET(to, job_id, part->uid);
     if (rules->holds_weights)
         SET(spec, holds_weights, true);
+    if (rules->sums_by_default)
+        SET(spec, sums_by_default, true);
+    if (part->training != 0)
+        SET(spec, training, part->training);
     if (part->weights)
         SET(to, version, weights_version(part));
     if (weights_are_loading(part))
@@ -535,6 +539,8 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
     case EVENT_DESCRIBE_JOB:
         RESULT(to, describe_job, DESCRIBE_JOB, gradfold__v1__describe_job_result__init);
         to->describe_job.job = encode_part(arena, reply->part, reply->now_ms);
+        if (to->describe_job.job)
+            to->describe_job.job->spec->given_names = reply->part->given_names;
         return to->describe_job.job;
     case EVENT_LIST_JOBS:
         RESULT(to, list_jobs, LIST_JOBS, gradfold__v1__list_jobs_result__init);

@@ -79,6 +79,15 @@ static bool build_tape(struct part *part, const struct part_spec *spec)
     return true;
 }
 
+static bool copy_given_names(struct part *part, const struct part_spec *spec)
+{
+    if (spec->given_names == NULL)
+        return true;
+    part->list_bytes += strlen(spec->given_names) + 1;
+    part->given_names = strdup(spec->given_names);
+    return part->given_names != NULL;
+}
+
 static bool build_chunks(struct part *part, const struct part_spec *spec)
 {
     if (spec->n_chunks == 0)
@@ -134,6 +143,7 @@ enum code part_create(const struct part_spec *spec, struct part **part, struct e
     p->round_bytes = spec->round_bytes;
     p->rules = effective_rules(spec);
     p->spread = spec->spread;
+    p->training = spec->training;
     p->refs = 1;
     list_init(&p->link);
     list_init(&p->of_job);
@@ -152,7 +162,7 @@ enum code part_create(const struct part_spec *spec, struct part **part, struct e
     p->seats = n_seats > 0 ? calloc(n_seats, sizeof *p->seats) : NULL;
     const bool lacks_seats = n_seats > 0 && p->seats == NULL;
     if (p->name == NULL || last_pushes_bytes == 0 || p->pushers == NULL || lacks_seats ||
-        !build_tape(p, spec) || !build_chunks(p, spec)) {
+        !build_tape(p, spec) || !build_chunks(p, spec) || !copy_given_names(p, spec)) {
         part_unref(p);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
@@ -324,6 +334,7 @@ void part_unref(struct part *part)
     free(part->pushers);
     free(part->snapshot);
     free(part->name);
+    free(part->given_names);
     job_unref(part->job);
     free(part);
 }

@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import json
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -189,6 +190,17 @@ def nodes_of(nodes: Tree) -> tuple[tuple[Node, ...], Structure | None]:
             )
     names = trees.node_names(paths)
     return tuple(map(_node_like, names, arrays)), structure
+
+
+def given_names(nodes: tuple[Node, ...], structure: Structure | None) -> CData:
+    """Returns gf_job_args.given_names for a result of `nodes_of()`."""
+    if structure is None:
+        return ffi.NULL
+    given = (".".join(map(str, path)) for path in trees.paths(structure))
+    names = {node.name: name for node, name in zip(nodes, given) if name != node.name}
+    if not names:
+        return ffi.NULL
+    return ffi.new("char[]", json.dumps(names, ensure_ascii=False, separators=(",", ":")).encode())
 
 
 def with_float_numbers(nodes: tuple[Node, ...]) -> tuple[Node, ...]:
