@@ -41,7 +41,6 @@ def wrap(trainer, method, change):
     setattr(trainer, method, wrapper)
 
 
-@pytest.mark.filterwarnings("ignore::SyntaxWarning")  # the Trainer imports torchao
 @pytest.mark.parametrize(
     "place, change, is_refused",
     [
