@@ -47,9 +47,9 @@ def whole_weight(weight: Any) -> int:
     return int(number)
 
 
-def milliseconds(seconds: float | None, default: int = 0) -> int:
+def milliseconds(seconds: float | None) -> int:
     if seconds is None:
-        return default
+        return 0
     if math.isinf(seconds):
         return NO_TIMEOUT
     return min(max(1, math.ceil(seconds * 1000)), NO_TIMEOUT - 1)
