@@ -145,7 +145,8 @@ static enum code choose_folder(struct server_options *o, const char *name, struc
     else if (join(o->state_dir, c.parent, name, error) != CODE_OK ||
              adopt(&c, log, error) != CODE_OK)
         return error->code;
-    return store_check(o->state_dir, error);
+    const struct store_config config = server_store_config(o);
+    return store_check(o->state_dir, &config, error);
 }
 
 /* Returns false if nobody can find the server again. */

@@ -3,6 +3,7 @@
 
 #include "access/authenticator.h"
 #include "core/rounds/batch.h"
+#include "core/rounds/damage.h"
 #include "root.h"
 
 static const char *const request_names[] = {[EVENT_CREATE_JOB] = "create_job",
@@ -54,6 +55,16 @@ void logging_repair(const struct server *s, const struct store_summary *summary,
                   LOG_TEXT("dir", dir), LOG_TEXT("reason", strerror(summary->copy_error)));
 }
 
+static void log_damaged_jobs(const struct server *s)
+{
+    struct error damage;
+    for (const struct job *job = nullptr; (job = core_next_job(s->core, job)) != nullptr;)
+        for (const struct part *part = nullptr; (part = job_next_part(job, part)) != nullptr;)
+            if (damage_check(part, &damage) != CODE_OK)
+                log_error(s->log, LOG_GROUP_SERVER, "a job is damaged, and takes no pushes",
+                          LOG_TEXT("job", job->name), LOG_TEXT("reason", damage.message));
+}
+
 void logging_state(const struct server *s, const struct store_summary *summary, uint64_t ms)
 {
     const char *dir = s->options->state_dir;
@@ -64,6 +75,7 @@ void logging_state(const struct server *s, const struct store_summary *summary, 
                  LOG_UINT("jobs", summary->jobs), LOG_UINT("pushes", summary->pushes),
                  LOG_UINT("push_bytes", summary->push_bytes),
                  LOG_UINT("log_bytes", summary->log_bytes), LOG_UINT("ms", ms));
+    log_damaged_jobs(s);
     if (core_memory_used(s->core) > s->options->job_bytes)
         log_warn(
             s->log, LOG_GROUP_SERVER,

@@ -53,6 +53,7 @@ struct server {
     struct history *history;       /* NULL: no admin interface */
     struct store *store;           /* NULL: no state directory */
     struct store_summary restored; /* what store_restore() has found */
+    uint64_t answer_at_ms;         /* when a restart next runs the first loop */
     bool state_is_restored;        /* store_restore() was successful */
     bool state_is_broken;          /* the core must not be stepped */
     struct budget buffers;
@@ -117,7 +118,8 @@ static inline struct store_config server_store_config(const struct server_option
 {
     return (struct store_config){.memory_bytes = o->job_bytes,
                                  .address_bytes = o->log_address_bytes,
-                                 .skips_syncs = o->skips_syncs};
+                                 .skips_syncs = o->skips_syncs,
+                                 .is_local = o->state_is_local};
 }
 
 /* -- server.c -- */

@@ -1,8 +1,8 @@
 /* The lifecycle of a server.
  *
  * 1. server_new() makes the core, the loops and the timers.
- * 2. server_start() restores the state, starts the I/O threads, opens the listeners and writes the
- *    port file.
+ * 2. server_start() locks the state, starts the I/O threads, opens the listeners, restores the state
+ *    and writes the port file. During a long restart, clients are told its progress.
  * 3. server_stop() closes the listeners. The core refuses waiting requests and finishes accepted
  *    pushes.
  * 4. The core is idle, or STOP_MS have passed: all connections are closed.
@@ -31,6 +31,9 @@
 enum {
     SECOND_MS = 1000,
     STOP_MS = 2000,
+    QUIET_RESTART_MS = 500, /* for so long, clients wait for a restart without an answer */
+    ANSWER_MS = 10,         /* later, the restart answers them so often */
+    ANSWER_TURNS = 4,       /* of the loop, which a new connection needs for its answer */
     /* How long to wait for the earlier server to release the state directory. */
     STATE_WAIT_MS = 10000
 };
@@ -226,11 +229,9 @@ void server_numbers(void *server, struct admin_numbers *numbers)
         store_space(s->store, &numbers->state_free_bytes, &numbers->state_size_bytes);
 }
 
-/* Continues with the state of an earlier server. */
-static enum code start_store(struct server *s, struct error *error)
+static enum code open_store(struct server *s, struct error *error)
 {
     const struct server_options *o = s->options;
-    uint64_t start_ms = server_now_ms();
     if (!s->store)
         return CODE_OK;
     /* Opening can take long: a different server may still use the directory, or there is much to
@@ -238,12 +239,34 @@ static enum code start_store(struct server *s, struct error *error)
     log_info(s->log, LOG_GROUP_SERVER, "opening the state directory",
              LOG_TEXT("dir", o->state_dir));
     enum code code = history_check_format(o->state_dir, error);
-    if (code != CODE_OK)
-        return code;
-    code = store_open(s->store, o->state_dir, STATE_WAIT_MS, error);
-    if (code != CODE_OK)
-        return code;
-    code = store_restore(s->store, s->core, start_ms, &s->restored, error);
+    return code == CODE_OK ? store_open(s->store, o->state_dir, STATE_WAIT_MS, error) : code;
+}
+
+static void server_on_progress(void *server, unsigned percent)
+{
+    struct server *s = server;
+    if (server_now_ms() < s->answer_at_ms)
+        return;
+    s->handshakes.restored_percent = percent;
+    if (s->admin)
+        admin_set_restored(s->admin, percent);
+    for (unsigned turn = 0; turn < ANSWER_TURNS; turn++)
+        uv_run(s->loops[0].uv, UV_RUN_NOWAIT);
+    s->answer_at_ms = server_now_ms() + ANSWER_MS;
+}
+
+/* Continues with the state of an earlier server. */
+static enum code restore_store(struct server *s, struct error *error)
+{
+    const struct server_options *o = s->options;
+    const uint64_t start_ms = server_now_ms();
+    if (!s->store)
+        return CODE_OK;
+    s->handshakes.is_restoring = true;
+    s->answer_at_ms = start_ms + QUIET_RESTART_MS;
+    s->store->on_progress = server_on_progress;
+    s->store->context = s;
+    const enum code code = store_restore(s->store, s->core, start_ms, &s->restored, error);
     s->state_is_restored = code == CODE_OK;
     s->state_is_broken = !s->state_is_restored;
     if (s->restored.is_repaired) {
@@ -388,23 +411,26 @@ enum code server_start(struct server *s, struct error *error)
     uv_update_time(s->loops[0].uv);
     enum code code = secrets_open(s, error);
     if (code == CODE_OK)
-        code = start_store(s, error);
-    if (code == CODE_OK)
-        code = writers_start(s, error);
+        code = open_store(s, error);
     if (code == CODE_OK)
         code = loops_start(s, error);
-    if (code == CODE_OK) /* restored rounds can be due */
-        server_submit(s->loops, &(struct event){.kind = EVENT_TICK});
     if (code == CODE_OK)
         code = start_listeners(s, error);
     if (code == CODE_OK)
         code = start_admin(s, error);
     if (code == CODE_OK)
         secrets_reserve_ports(s);
+    if (code == CODE_OK)
+        code = restore_store(s, error);
+    if (code == CODE_OK)
+        code = writers_start(s, error);
+    if (code == CODE_OK) /* restored rounds can be due */
+        server_submit(s->loops, &(struct event){.kind = EVENT_TICK});
     if (code == CODE_OK && port_file[0])
         code = write_port_file(s, port_file, error);
     if (code != CODE_OK)
         return code;
+    s->handshakes.is_restoring = false;
     if (s->admin)
         admin_set_state(s->admin, ADMIN_READY);
     uv_timer_start(&s->second, server_on_second, SECOND_MS, SECOND_MS);

@@ -160,8 +160,9 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
         writers_note_full(s, disk_store_why_full(s->store));
     event->store_is_deleted = room > 0 && writers_check_directory(s);
     event->store_is_full = lacks_room || event->store_is_deleted;
-    if (s->store)
-        event->store_room = disk_store_room(s->store, event->kind == EVENT_CREATE_JOB && room > 0);
+    const bool creates = event->kind == EVENT_CREATE_JOB && room > 0;
+    event->store_room = s->store ? disk_store_room(s->store, creates) : 0;
+    event->store_has_unknown_damage = creates && store_has_unknown_damage(s->store);
     core_step(s->core, event, &s->update);
     if (log_wants(s->log, LOG_LEVEL_DEBUG))
         logging_push_event(s, event);

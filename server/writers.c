@@ -65,7 +65,8 @@ bool writers_check_directory(struct server *s)
         return false;
     if (!atomic_exchange(&s->handshakes.forgets, true))
         log_error(s->log, LOG_GROUP_SERVER,
-                  "the state directory is deleted, so the server refuses pushes. Export the jobs, "
+                  "the state directory is deleted, or another server has taken it, so the server "
+                  "refuses pushes. Export the jobs, "
                   "and restart it",
                   LOG_TEXT("dir", s->options->state_dir));
     return true;

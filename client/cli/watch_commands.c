@@ -175,6 +175,10 @@ static const char *job_label(const struct snapshot *snapshot, const json_t *job,
 static void print_held_weights(FILE *out, const json_t *job, const char *label)
 {
     const struct short_text size = text_bytes((uint64_t)member_integer(job, "weights_bytes"));
+    if (json_object_get(job, "damage") != nullptr) {
+        fprintf(out, "%s: DAMAGED: %s\n", label, member_text(job, "damage"));
+        return;
+    }
     if (json_object_get(job, "version") == NULL) {
         fprintf(out, "%s: is loading %s of weights\n", label, size.text);
         return;

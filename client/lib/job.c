@@ -116,7 +116,7 @@ static void job_snapshot_fill(struct job_snapshot *snapshot)
         .error_feedback = spec->error_feedback,
         .round_bytes = spec->round_bytes,
         .holds_weights = spec->holds_weights,
-        .is_loading = spec->holds_weights && !status->has_version,
+        .is_loading = spec->holds_weights && !status->has_version && !status->is_damaged,
         .has_overflowed = status->has_overflowed,
         .overflowed_node = status->overflowed,
         .version = status->version,

@@ -169,7 +169,7 @@ function spreadText({spread}) {
 /* Returns a sentence for each problem of a job. */
 function problemsOf(job) {
   const {reason, deaths, refusal, skipped_microbatches: skipped} = job;
-  const sentences = [reason, ...job.warnings ?? []].filter(Boolean);
+  const sentences = [job.damage, reason, ...job.warnings ?? []].filter(Boolean);
   if (job.overflowed_node !== undefined)
     sentences.push(`the weights of node ${job.overflowed_node} have overflowed`);
   for (const why of job.excluded_servers ?? [])

@@ -35,6 +35,9 @@ struct row_fold {
     uint32_t *buckets;    /* 1 + the index of an id's first touch; 0: empty */
 };
 
+static_assert(sizeof(struct touch) + sizeof(struct tensor) + 4 * sizeof(uint32_t) <=
+              ROW_FOLD_BYTES);
+
 static uint64_t id_at(const unsigned char *ids, uint64_t i)
 {
     uint64_t id;

@@ -24,6 +24,10 @@ bool rows_find_bad_id(const unsigned char *ids, uint64_t n, uint64_t n_rows, int
 void rows_gather(const struct table *table, const unsigned char *ids, uint64_t n,
                  unsigned char *to);
 
+enum {
+    ROW_FOLD_BYTES = 64 /* the most memory that row_fold_new() takes for one row */
+};
+
 /* The contributions of one round to a table. */
 struct row_fold;
 

@@ -169,6 +169,12 @@ struct admin *admin_new(uv_loop_t *loop, struct ip_address *address,
     return NULL;
 }
 
+void admin_set_restored(struct admin *admin, unsigned percent)
+{
+    admin->state = ADMIN_RESTORING;
+    admin->restored_percent = percent;
+}
+
 void admin_set_state(struct admin *admin, enum admin_state state)
 {
     admin->state = state;

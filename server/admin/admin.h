@@ -76,6 +76,7 @@ struct admin_config {
 
 enum admin_state {
     ADMIN_STARTING,
+    ADMIN_RESTORING, /* no page may look at the core */
     ADMIN_READY,
     ADMIN_DISK_HANGS,
     ADMIN_STOPPING
@@ -93,6 +94,9 @@ MUST_USE struct admin *admin_new(uv_loop_t *loop, struct ip_address *address,
 /* Takes a client from an address for workers. If the client uses TLS, its handshake is complete.
  * Do not call this function after admin_stop(). */
 void admin_take_client(struct admin *admin, struct stream stream);
+
+/* Sets the state ADMIN_RESTORING. */
+void admin_set_restored(struct admin *admin, unsigned percent);
 
 /* Sets the answer of /readyz. */
 void admin_set_state(struct admin *admin, enum admin_state state);

@@ -33,6 +33,7 @@ struct http_peer {
 struct admin {
     struct admin_config config;
     enum admin_state state;
+    unsigned restored_percent;  /* with ADMIN_RESTORING */
     double started_s;           /* seconds since 1970 */
     struct principal principal; /* the client whose request is handled now */
     unsigned open;              /* libuv handles and tunnels; the last one frees the admin */

@@ -21,6 +21,7 @@
 
 #include "admin/admin_internal.h"
 #include "core/requests/kv.h"
+#include "core/rounds/damage.h"
 #include "core/rounds/weights.h"
 
 enum {
@@ -38,9 +39,12 @@ static void write_notice(struct text *out, const struct job *job)
 
 static void write_weights(struct text *out, const struct part *part)
 {
+    struct error damage;
     text_number(out, "weights_bytes", part->grads_bytes);
     if (part->weights != NULL)
         text_number(out, "version", weights_version(part));
+    if (damage_check(part, &damage) != CODE_OK)
+        text_string(out, "damage", damage.message);
     if (part->overflowed != NULL)
         text_number(out, "overflowed_node", (uint64_t)(part->overflowed - part->tape.nodes));
 }

@@ -350,6 +350,10 @@ enum MHD_Result route_request(struct admin *admin, struct MHD_Connection *connec
                                "/v1/jobs, /v1/jobs/NAME and /v1/jobs/NAME/rounds");
     if (!route_allows(method))
         return send_http_error(&r, MHD_HTTP_METHOD_NOT_ALLOWED, "use GET or HEAD");
+    if (admin->state == ADMIN_RESTORING && route->get != get_healthz && route->get != get_file) {
+        error_set(&error, CODE_UNAVAILABLE, RECORD_STORE_IS_RESTORING, admin->restored_percent);
+        return send_http_error(&r, MHD_HTTP_SERVICE_UNAVAILABLE, error.message);
+    }
     if (route->is_public)
         return route->get(&r);
     const struct access asked = {route->verb, "", 0};

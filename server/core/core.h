@@ -347,10 +347,11 @@ uint64_t peer_advanced_ms(const struct peer *peer);
 
 struct event {
     enum event_kind kind;
-    uint64_t now_ms;       /* time of the event, on a monotonic clock */
-    bool store_is_full;    /* the store has less free space than core_room_needed() */
-    bool store_is_deleted; /* the reason for store_is_full is that the directory is gone */
-    uint64_t store_room;   /* bytes that the store has free for tensors; 0: unknown */
+    uint64_t now_ms;               /* time of the event, on a monotonic clock */
+    bool store_is_full;            /* the store has less free space than core_room_needed() */
+    bool store_is_deleted;         /* the reason for store_is_full is that the directory is gone */
+    bool store_has_unknown_damage; /* CREATE_JOB: see damage_admit() */
+    uint64_t store_room;           /* bytes that the store has free for tensors; 0: unknown */
     struct peer *peer;
     uint64_t request_id;
     uint64_t uid; /* the request's job must have the part with this uid; 0: any job of its name */

@@ -46,9 +46,11 @@ enum {
     RECORD_TENSOR_BYTES = 64 * 1024
 };
 
-#define RECORD_STORE_IS_FULL "the state directory of the server is full (--state-dir)"
-#define RECORD_STORE_IS_DELETED \
-    "the state directory of the server is deleted. Export the jobs, and restart the server"
+#define RECORD_STORE_IS_FULL      "the state directory of the server is full (--state-dir)"
+#define RECORD_STORE_IS_RESTORING "the server is restoring its jobs: %u %% are read"
+#define RECORD_STORE_IS_DELETED                                                                 \
+    "the state directory of the server is deleted, or another server has taken it. Export the " \
+    "jobs, and restart the server"
 
 /* The progress of the store, which writes the records asynchronously, in batches. */
 struct record_progress {
@@ -130,12 +132,21 @@ enum record_kind {      /* the numbers are part of the format of the log */
     RECORD_TOMBSTONE,   /* a run has ended; `round` is the slot of the tombstone, and `part` is 0 */
     RECORD_RENAMED,     /* the job, which has only this part, has a new name */
     RECORD_SNAPSHOT,    /* the weights after an earlier round, with the fields of SUMS */
+    /* In a log: the part has lost entries here. For core_restore(), which gets it last: `round` is the
+     * first that is not intact. */
+    RECORD_DAMAGED,
 };
 
 /* True for the kinds that have the fields of a push. */
 static inline bool record_kind_has_body(enum record_kind kind)
 {
     return kind == RECORD_PUSH || kind == RECORD_BLOB;
+}
+
+/* True for the kinds of which the rounds of held weights consist. */
+static inline bool record_kind_is_of_round(enum record_kind kind)
+{
+    return kind == RECORD_PUSH || kind == RECORD_CLOSING || kind == RECORD_SUMS;
 }
 
 struct record {

@@ -748,7 +748,8 @@ struct connection *connection_new(struct net *net, struct stream stream, bool re
     c->net = net;
     c->socket.stream = stream;
     c->rejected = rejected;
-    c->known = !rejected;
+    c->is_early = net->config.handshakes->is_restoring;
+    c->known = !rejected && !c->is_early;
     socket_name(&c->socket, c->name);
     peer_init(&c->peer);
     list_init(&c->link);

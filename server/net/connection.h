@@ -114,6 +114,7 @@ struct connection {
     struct unauthenticated_place place;
     uint64_t opened_ms;
     bool rejected; /* there are too many connections: the core gets no event from this one */
+    bool is_early; /* the server was restoring its jobs, so it only says that */
     bool known;    /* the core has the peer; false after EVENT_PEER_LOST */
     bool eof;      /* the client will send no more */
     _Atomic bool must_close; /* noted by any loop: the next turn closes the connection */
@@ -288,6 +289,9 @@ void heartbeat_sweep(struct connection *connection, uint64_t now_ms);
 
 /* Carries out net_probe(), one step in each sweep. */
 void heartbeat_probe(struct connection *connection, uint64_t now_ms);
+
+/* Tells the client that what it waits for has advanced. */
+void heartbeat_send_progress(struct connection *connection);
 
 /* -- ticket.c -- */
 

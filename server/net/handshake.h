@@ -24,6 +24,8 @@ enum {
 
 /* What a server demands of new clients. Nothing when zeroed. */
 struct handshakes {
+    atomic_bool is_restoring; /* no connection may reach the core yet */
+    atomic_uint restored_percent;
     atomic_bool forgets; /* the state directory is deleted, and jobs end with the server */
 
     /* Set before the first listener. */

@@ -70,6 +70,11 @@ static void heartbeat_send(struct connection *c, uint64_t now_ms, bool is_advanc
     connection_set_dirty(c);
 }
 
+void heartbeat_send_progress(struct connection *c)
+{
+    heartbeat_send(c, UINT64_MAX, true);
+}
+
 void heartbeat_sweep(struct connection *c, uint64_t now_ms)
 {
     const bool free = sender_idle(&c->sender) || sender_held(&c->sender);

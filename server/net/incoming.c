@@ -161,6 +161,17 @@ static enum code submit_request(struct connection *c, struct decoded *request, s
     return CODE_OK;
 }
 
+/* The first loop runs only when the restart has advanced, so each such answer is news. */
+static enum code refuse_early_client(struct connection *c, const Gradfold__V1__Request *message,
+                                     struct error *error)
+{
+    if (message->op_case == GRADFOLD__V1__REQUEST__OP_HELLO && message->hello->heartbeats)
+        heartbeat_send_progress(c);
+    c->state = CONNECTION_DRAINING;
+    return error_set(error, CODE_UNAVAILABLE, RECORD_STORE_IS_RESTORING,
+                     c->net->config.handshakes->restored_percent);
+}
+
 static enum code act(struct connection *c, struct incoming *r, struct error *error)
 {
     const Gradfold__V1__Request *message = r->message;
@@ -168,6 +179,8 @@ static enum code act(struct connection *c, struct incoming *r, struct error *err
         c->state = CONNECTION_DRAINING;
         return error->code;
     }
+    if (c->is_early)
+        return refuse_early_client(c, message, error);
     if (c->body_left > 0 && message->op_case != GRADFOLD__V1__REQUEST__OP_PUSH &&
         message->op_case != GRADFOLD__V1__REQUEST__OP__NOT_SET)
         return error_set(error, CODE_MALFORMED,

@@ -134,6 +134,12 @@ const struct command_option options_table[] = {
              "when the server stops\n"
              "[default: a subdirectory of --identity]",
      .variable = "GRADFOLDD_STATE_DIR"},
+    {.name = "state-is-local",
+     .kind = OPTION_SWITCH,
+     .help = "accept a state directory that looks like a network file system, such as\n"
+             "a local volume under gVisor. No other machine may use it",
+     .default_text = "off",
+     .variable = "GRADFOLDD_STATE_IS_LOCAL"},
     {.name = "max-body-bytes",
      .value = "BYTES",
      .kind = OPTION_BYTES,
@@ -468,6 +474,7 @@ enum options_outcome options_read(int argc, char *const *argv, const struct mach
         o.has_strangers = !o.insecure && command_line_number(&line, "local") == 2;
         const uint64_t memory = command_line_number(&line, "memory");
         options_divide_memory(&o, memory != 0 ? memory : machine->memory_bytes / 10 * 9);
+        o.state_is_local = command_line_on(&line, "state-is-local");
         o.skips_syncs = command_line_on(&line, "no-sync");
         o.min_rate = command_line_number(&line, "min-rate");
         o.max_body_bytes = command_line_number(&line, "max-body-bytes");

@@ -29,6 +29,7 @@ struct server_options {
     char port_file[OPTIONS_PATH_MAX];      /* "": no port file */
     char state_dir[OPTIONS_PATH_MAX];      /* "": the state ends with the process */
     bool state_is_default;                 /* no --state-dir: default_state_choose() chooses one */
+    bool state_is_local;                   /* --state-is-local */
     bool skips_syncs;                      /* --no-sync */
     bool is_private;                       /* the server ends with its ranks: see private.h */
     bool insecure;                         /* neither TLS nor tokens */

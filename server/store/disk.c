@@ -17,6 +17,7 @@ struct disk {
     bool lazy;
     int files[DISK_FILES]; /* -1: does not exist */
     pthread_mutex_t cached_write;
+    _Atomic ino_t log_inode; /* 0: there is no log, or this server is replacing it */
 };
 
 static int open_file(struct disk *d, enum disk_file file, int flags)
@@ -24,6 +25,24 @@ static int open_file(struct disk *d, enum disk_file file, int flags)
     d->files[file] =
         openat(d->folder, file_names[file], O_RDWR | O_CLOEXEC | O_NOFOLLOW | flags, 0600);
     return d->files[file] < 0 ? errno : 0;
+}
+
+static void note_log(struct disk *d)
+{
+    struct stat file;
+    d->log_inode = fstat(d->files[DISK_LOG], &file) == 0 ? file.st_ino : 0;
+}
+
+bool disk_log_is_replaced(const struct disk *d)
+{
+    struct stat file;
+    const ino_t own = d->log_inode;
+    /* The file system can give a number again, so a difference must last. */
+    for (unsigned i = 0; i < 2; i++)
+        if (own == 0 || fstatat(d->folder, file_names[DISK_LOG], &file, 0) != 0 ||
+            file.st_ino == own || d->log_inode != own)
+            return false;
+    return true;
 }
 
 int disk_open(int folder, bool lazy, struct disk **disk)
@@ -38,6 +57,7 @@ int disk_open(int folder, bool lazy, struct disk **disk)
         error = open_file(d, DISK_TENSORS, O_CREAT | (lazy ? 0 : O_DIRECT));
     if (error == EINVAL) /* the file system always uses the page cache */
         error = open_file(d, DISK_TENSORS, O_CREAT);
+    note_log(d);
     if (error == 0)
         return 0;
     disk_close(d);
@@ -126,6 +146,7 @@ int disk_create_log(struct disk *d)
 
 int disk_replace_log(struct disk *d)
 {
+    d->log_inode = 0;
     if (renameat(d->folder, file_names[DISK_NEW_LOG], d->folder, file_names[DISK_LOG]) != 0 ||
         (!d->lazy && fsync(d->folder) != 0))
         return errno;
@@ -133,6 +154,7 @@ int disk_replace_log(struct disk *d)
         close(d->files[DISK_LOG]);
     d->files[DISK_LOG] = d->files[DISK_NEW_LOG];
     d->files[DISK_NEW_LOG] = -1;
+    note_log(d);
     return 0;
 }
 

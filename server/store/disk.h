@@ -54,3 +54,6 @@ void disk_punch(struct disk *disk, enum disk_file file, uint64_t at, uint64_t by
 
 /* Takes space for a range of the file, and keeps its bytes. After a failure, writes may lack space. */
 void disk_allocate(struct disk *disk, enum disk_file file, uint64_t at, uint64_t bytes);
+
+/* Has another program put a file in the place of the log? Any thread can ask, at any time. */
+bool disk_log_is_replaced(const struct disk *disk);

@@ -36,7 +36,8 @@
  *   any  another error        the process must end: what a disk has after a failed sync can only
  *                             be found out by reading it again
  *   any  a file is damaged    the restart checks all bodies, deletes the parts that are damaged
- *                             from the log, and begins again */
+ *                             from the log, and begins again. But held weights stay: see
+ *                             core/rounds/damage.h */
 #include "store/disk_store.h"
 
 #include <errno.h>
@@ -56,7 +57,7 @@ enum {
     PART_LISTS = 64,
     SMALL_BYTES_MAX = 64 * 1024,
     SHORT_SUMS_PIECES = 2, /* sums with fewer bytes than so many pieces are short */
-    ALLOCATED_PIECES = 16  /* of one task, which keeps other writes waiting */
+    LONG_TASK_PIECES = 16  /* that one call allocates or reads */
 };
 
 /* The copy of the log is in memory. Jobs reserve that for their lists, so these fit, up to 2 GiB.
@@ -315,7 +316,7 @@ static struct disk_body *begin_body(struct disk_store *w, struct peer *peer)
     const unsigned char *data = body_staging(&peer->intake, &length);
     const bool log_has_room =
         w->copy.head->end < w->sizes.log_bodies_max && !peer->intake.check.is_kept_long;
-    if (peer->intake.check.unrecorded || length <= PUSH_INLINE_BYTES ||
+    if (peer->intake.check.unrecorded || w->store.is_lost || length <= PUSH_INLINE_BYTES ||
         (length < w->sizes.body_min && log_has_room))
         return NULL;
     struct disk_body *body = body_new(w, length);
@@ -371,6 +372,8 @@ static bool new_log_fits(const struct disk_store *w, const struct state_log *cop
 /* NULL: there is no space or memory. */
 static struct disk_body *begin_snapshot(struct disk_store *w, const struct sums_copy *copy)
 {
+    if (w->store.is_lost)
+        return nullptr;
     if (!state_log_takes_snapshots(&w->copy) && !new_log_fits(w, &w->copy))
         return nullptr; /* all replies would wait for the space of a log with the later format */
     struct disk_body *body = unused_slot(w, copy->snapshot_of, copy->bytes);
@@ -631,7 +634,8 @@ static void compact_if_due(struct disk_store *w)
         w->compact_early_at = end + w->sizes.ahead / 8; /* saves a system call in most batches */
     const bool is_due =
         end > MIN(w->compact_at, w->compact_early_at) || (w->refused && w->can_shrink);
-    if (!is_due || (disk_create_log(w->disk) == 0 && compact_copy(w, &w->copy, &error)))
+    if (!is_due || disk_log_is_replaced(w->disk) ||
+        (disk_create_log(w->disk) == 0 && compact_copy(w, &w->copy, &error)))
         return;
     postpone_compaction(w, end); /* there is no descriptor, memory or space */
 }
@@ -741,7 +745,7 @@ static bool take_space_task(struct disk_store *w, struct disk_task *task)
         return false;
     struct disk_body *slot = list_entry(w->unallocated.next, struct disk_body, of_unallocated);
     const uint64_t bytes =
-        MIN(slot->range.bytes - slot->allocated, ALLOCATED_PIECES * w->sizes.piece);
+        MIN(slot->range.bytes - slot->allocated, LONG_TASK_PIECES * w->sizes.piece);
     *task = (struct disk_task){.store = w,
                                .kind = TASK_ALLOCATE,
                                .at = slot->range.offset + slot->allocated,
@@ -840,21 +844,35 @@ static int run_batch(struct disk_task *task)
     return error;
 }
 
+void disk_store_note_restored(struct store *s, uint64_t bytes)
+{
+    s->restored_bytes += bytes;
+    if (s->on_progress != nullptr)
+        s->on_progress(s->context,
+                       (unsigned)MIN(s->restored_bytes / (s->restore_bytes / 100 + 1), 99));
+}
+
 /* Reads a body to a block of the pool. Returns 0 or an errno, which is EBADMSG for a wrong hash. */
-static int read_range(const struct disk_store *w, struct stored_body stored, uint64_t length,
+static int read_range(struct disk_store *w, struct stored_body stored, uint64_t length,
                       unsigned char *data)
 {
     uint64_t hash = 0;
     _Alignas(DISK_BLOCK) unsigned char aligned[SMALL_BYTES_MAX];
     const bool is_small = length < w->sizes.body_min;
-    const int error = disk_read(w->disk, DISK_TENSORS, stored.offset, is_small ? aligned : data,
-                                roundup(length, w->sizes.block));
-    if (error != 0)
-        return error;
-    if (is_small)
-        memcpy(data, aligned, length);
-    for (uint64_t at = 0; at < length; at += w->sizes.piece)
-        hash += xxh3(data + at, MIN(length - at, w->sizes.piece), at / w->sizes.piece);
+    const uint64_t piece = w->sizes.piece, step = is_small ? length : LONG_TASK_PIECES * piece;
+    for (uint64_t at = 0; at < length; at += step) {
+        const uint64_t bytes = MIN(length - at, step);
+        const int error = disk_read(w->disk, DISK_TENSORS, stored.offset + at,
+                                    is_small ? aligned : data + at, roundup(bytes, w->sizes.block));
+        if (error != 0)
+            return error;
+        if (is_small)
+            memcpy(data, aligned, length);
+        for (uint64_t from = at; from < at + bytes; from += piece)
+            hash += xxh3(data + from, MIN(length - from, piece), from / piece);
+        if (!w->restored)
+            disk_store_note_restored(&w->store, bytes);
+    }
     return hash == stored.hash ? 0 : EBADMSG;
 }
 
@@ -880,7 +898,7 @@ static void write_piece(struct disk_task *task)
 
 void disk_task_run(struct disk_task *task)
 {
-    const struct disk_store *w = task->store;
+    struct disk_store *w = task->store;
     struct blob_fetch *fetch = task->fetch;
     switch (task->kind) {
     case TASK_BATCH:
@@ -977,61 +995,117 @@ enum disk_news disk_store_end_task(struct store *store, struct disk_task *task)
 
 /* -- Restoring -- */
 
-static const char *read_body(struct disk_store *w, const struct disk_body *body,
-                             unsigned char *data)
+/* The body or the sums of a record. */
+struct tensors {
+    const struct stored_body *stored; /* NULL: they are not in the file */
+    uint64_t length;
+    unsigned char **data; /* NULL: the record has none that the core would take over */
+};
+
+static struct tensors tensors_of(struct record *record)
 {
-    const int error = read_range(w, body->stored, body->length, data);
-    return error == 0 ? NULL : error == EBADMSG ? "its hash is wrong" : strerror(error);
+    if (record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS)
+        return (struct tensors){record->sums.stored, record->sums.bytes, &record->sums.data};
+    if (!record_kind_has_body(record->kind))
+        return (struct tensors){};
+    const uint64_t length = record->push.key.digest.body_bytes;
+    const bool is_in_log = record->push.stored == nullptr && length <= PUSH_INLINE_BYTES;
+    return (struct tensors){record->push.stored, length, is_in_log ? nullptr : &record->push.body};
 }
 
-/* Reads a body or sums to memory that the core can take over. */
-static enum code load(struct disk_store *w, const struct record *record,
-                      const struct stored_body *stored, uint64_t length, unsigned char **to,
-                      struct error *error)
+/* For a record that no core gets. */
+static void drop_tensors(struct tensors tensors)
 {
-    struct disk_body *body = body_new(w, length);
-    unsigned char *data = pool_new_block(length);
-    if (body == NULL || data == NULL) {
-        free(body);
-        pool_free_block(data, length);
-        return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
-    }
-    body->stored = *stored;
-    const char *why = "a different body has the same offset in the file";
-    body->range.offset = stored->offset;
-    if (ranges_claim(&w->ranges, &body->range)) {
-        name_body(w, record, body);
-        if (record_is_snapshot(record))
-            begin_slot(w, body, record->part);
-        why = read_body(w, body, data);
-        w->has_damaged_body = why != NULL;
-    } else {
-        free(body);
-    }
-    if (why == NULL) {
-        *to = data;
-        return CODE_OK;
-    }
-    pool_free_block(data, length);
+    if (tensors.data != nullptr)
+        pool_free_block(*tensors.data, tensors.length);
+}
+
+static enum code no_memory(struct error *error)
+{
+    return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+}
+
+static enum code refuse_tensors(struct tensors tensors, const char *why, struct error *error)
+{
     return error_set(error, CODE_INTERNAL,
                      "cannot read a body at byte %" PRIu64 " of the file 'tensors': %s",
-                     stored->offset, why);
+                     tensors.stored->offset, why);
+}
+
+/* Reads the tensors to memory that the core can take over. CODE_INTERNAL: they are damaged. */
+static enum code load(struct disk_store *w, struct tensors tensors, struct error *error)
+{
+    unsigned char *data = pool_new_block(tensors.length);
+    if (data == nullptr)
+        return no_memory(error);
+    const int failure = read_range(w, *tensors.stored, tensors.length, data);
+    if (failure == 0) {
+        *tensors.data = data;
+        return CODE_OK;
+    }
+    pool_free_block(data, tensors.length);
+    return refuse_tensors(tensors, failure == EBADMSG ? "its hash is wrong" : strerror(failure),
+                          error);
+}
+
+/* No other body gets the range of the tensors. is_used: the core gets them. */
+static enum code claim(struct disk_store *w, const struct record *record, struct tensors tensors,
+                       bool is_used, struct error *error)
+{
+    struct disk_body *body = body_new(w, tensors.length);
+    if (body == nullptr)
+        return no_memory(error);
+    body->stored = *tensors.stored;
+    body->range.offset = body->stored.offset;
+    if (!ranges_claim(&w->ranges, &body->range)) {
+        free(body);
+        return refuse_tensors(tensors, "a different body has the same offset in the file", error);
+    }
+    name_body(w, record, body);
+    if (is_used && record_is_snapshot(record))
+        begin_slot(w, body, record->part);
+    return CODE_OK;
+}
+
+/* Damaged weights keep their tensors. So the damage can be examined, or can turn out to be a fault of
+ * one read. */
+static enum code skip_record(struct feeding *feeding, struct record *record, struct error *error)
+{
+    const struct tensors tensors = tensors_of(record);
+    drop_tensors(tensors);
+    if (tensors.stored != nullptr && !feeding->model->has_lost_entries &&
+        claim(feeding->store, record, tensors, false, error) == CODE_RESOURCE_EXHAUSTED)
+        return error->code;
+    error_clear(error);
+    return CODE_OK;
 }
 
 static enum code restore_from_disk(struct feeding *feeding, struct record *record,
                                    struct error *error)
 {
     struct disk_store *w = feeding->store;
+    struct stored_model *model = feeding->model;
+    const struct tensors tensors = tensors_of(record);
+    w->store.restore_bytes = feeding->all_bytes;
+    disk_store_note_restored(&w->store, tensors.stored == nullptr && tensors.data != nullptr &&
+                                                *tensors.data != nullptr
+                                            ? tensors.length
+                                            : 0);
+    if (model != nullptr && record_kind_is_of_round(record->kind) &&
+        record->round >= model->intact_end)
+        return skip_record(feeding, record, error);
     if (record->kind == RECORD_SUMS)
         record->sums.fold_again = record->sums.nodes == NULL;
-    if (record_kind_has_body(record->kind) && record->push.stored != NULL)
-        load(w, record, record->push.stored, record->push.key.digest.body_bytes, &record->push.body,
-             error);
-    if ((record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS) &&
-        record->sums.stored != NULL)
-        load(w, record, record->sums.stored, record->sums.bytes, &record->sums.data, error);
-    return error->code != CODE_OK ? error->code
-                                  : core_restore(feeding->core, record, feeding->now_ms, error);
+    if (tensors.stored == nullptr ||
+        (load(w, tensors, error) == CODE_OK && claim(w, record, tensors, true, error) == CODE_OK))
+        return core_restore(feeding->core, record, feeding->now_ms, error);
+    if (error->code == CODE_INTERNAL && model != nullptr) {
+        model->intact_end = record->round;
+        return skip_record(feeding, record, error);
+    }
+    drop_tensors(tensors);
+    w->has_damaged_body = error->code == CODE_INTERNAL;
+    return error->code;
 }
 
 /* Runs all tasks in this thread. */
@@ -1066,35 +1140,17 @@ enum code disk_store_open(struct store *store, struct error *error)
                : error_set(error, CODE_UNAVAILABLE, "cannot open its files: %s", strerror(failure));
 }
 
-/* Marks the part of the record as lost if its tensors in the file are damaged. */
+/* Marks the part of the record as lost if its tensors in the file are damaged, and are no weights. */
 static enum code check_on_disk(struct feeding *feeding, struct record *record, struct error *error)
 {
     struct disk_store *w = feeding->store;
-    const struct stored_body *stored = NULL;
-    uint64_t length = 0;
-    if (record_kind_has_body(record->kind)) {
-        stored = record->push.stored;
-        length = record->push.key.digest.body_bytes;
-        if (length > PUSH_INLINE_BYTES)
-            pool_free_block(record->push.body, length);
-    } else if (record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS) {
-        stored = record->sums.stored;
-        length = record->sums.bytes;
-        pool_free_block(record->sums.data, length);
+    const struct tensors tensors = tensors_of(record);
+    if (tensors.stored != nullptr && feeding->model == nullptr &&
+        load(w, tensors, error) == CODE_INTERNAL) {
+        state_log_mark_lost(&w->copy, record->part);
+        error_clear(error);
     }
-    if (stored == NULL)
-        return CODE_OK;
-    struct disk_body *body = body_new(w, length);
-    unsigned char *data = pool_new_block(length);
-    if (body == NULL || data == NULL) {
-        error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
-    } else {
-        body->stored = *stored;
-        if (read_body(w, body, data) != NULL)
-            state_log_mark_lost(&w->copy, record->part);
-    }
-    free(body);
-    pool_free_block(data, length);
+    drop_tensors(tensors);
     return error->code;
 }
 
@@ -1130,6 +1186,11 @@ static enum code read_old_log(struct disk_store *w, struct old_log *old, struct 
 {
     *old = (struct old_log){.file.end = 0};
     return disk_log_read(&old->file, w->disk, &old->copy, w->sizes.log_room, &old->faults, error);
+}
+
+bool disk_store_log_is_replaced(const struct store *store)
+{
+    return disk_log_is_replaced(((const struct disk_store *)store)->disk);
 }
 
 bool disk_store_may_have_jobs(struct store *store)
@@ -1170,6 +1231,10 @@ static enum code restore_old_log(struct disk_store *w, struct old_log *old, stru
     summary->dropped = faults->dropped;
     if (code == CODE_OK)
         summary->log_bytes = old->copy.head->end;
+    if (code == CODE_OK && faults->is_cut)
+        state_log_mark_cut(&old->copy);
+    summary->may_lack_weights = code == CODE_OK && (faults->is_cut || old->copy.has_gaps) &&
+                                state_log_may_have_weights(&old->copy);
     if (code == CODE_OK && faults->damaged_at != 0)
         code = state_log_delete_lost(&old->copy, summary->lost, sizeof summary->lost, error);
     if (code == CODE_OK || !exists) {
@@ -1203,7 +1268,8 @@ enum code disk_store_restore(struct store *store, struct core *core, uint64_t no
 {
     struct disk_store *w = on_disk(store);
     struct old_log old;
-    struct feeding feeding = {core, now_ms, restore_from_disk, w};
+    struct feeding feeding = {
+        .core = core, .now_ms = now_ms, .restore = restore_from_disk, .store = w};
     const enum code code = restore_old_log(w, &old, &feeding, summary, error);
     state_log_close(&old.copy);
     if (code != CODE_OK)
@@ -1221,7 +1287,8 @@ void disk_store_free(struct store *store)
         list_remove(link);
     list_each (link, &w->over)
         list_entry(link, struct disk_body, list)->copy = nullptr;
-    if (w->restored && compact_copy(w, &w->copy, &error) && run_tasks(w) == 0)
+    if (w->restored && !disk_log_is_replaced(w->disk) && compact_copy(w, &w->copy, &error) &&
+        run_tasks(w) == 0)
         trim_bodies(w);
     list_remove(&w->ranges.gap.place);
     list_each (link, &w->ranges.all)

@@ -28,10 +28,14 @@ struct store *disk_store_new(const struct disk_store_sizes *sizes);
 
 /* The parts of store_open(), store_restore() and store_free() that use the log and the tensors. */
 MUST_USE enum code disk_store_open(struct store *store, struct error *error);
+bool disk_store_log_is_replaced(const struct store *store); /* needs no mutex */
 bool disk_store_may_have_jobs(struct store *store);
 MUST_USE enum code disk_store_restore(struct store *store, struct core *core, uint64_t now_ms,
                                       struct store_summary *summary, struct error *error);
 void disk_store_free(struct store *store);
+
+/* The restart has advanced, and has read so many further bytes of tensors. */
+void disk_store_note_restored(struct store *store, uint64_t bytes);
 
 /* Replaces the log after disk_store_restore() has set summary->is_repaired. Before that, the files
  * are as they were found. Returns 0 or an errno. */

@@ -390,6 +390,7 @@ void entry_write(struct entry_room *room, const struct record *record)
     case RECORD_CLOSING:
     case RECORD_ENDED:
     case RECORD_RESUMED:
+    case RECORD_DAMAGED:
         put_room(room, sizeof(struct entry));
         break;
     }
@@ -459,6 +460,32 @@ const char *entry_job(const struct entry *entry)
     const size_t name_at =
         entry->kind == RECORD_RENAMED ? sizeof *entry : sizeof(struct entry_part);
     return get_bytes(&rest, name_at) == NULL ? NULL : get_name(&rest);
+}
+
+bool entry_parts_have_one_name(const struct entry *a, const struct entry *b)
+{
+    struct entry_rest rests[] = {{(const unsigned char *)a, a->bytes},
+                                 {(const unsigned char *)b, b->bytes}};
+    if (get_bytes(&rests[0], sizeof(struct entry_part)) == nullptr ||
+        get_bytes(&rests[1], sizeof(struct entry_part)) == nullptr)
+        return false;
+    for (unsigned i = 0; i < 2; i++) { /* the job, and the part */
+        const char *first = get_name(&rests[0]), *second = get_name(&rests[1]);
+        if (first == nullptr || second == nullptr || strcmp(first, second) != 0)
+            return false;
+    }
+    return true;
+}
+
+uint64_t entry_tensor_bytes(const struct entry *entry)
+{
+    const struct entry_push *push = (const void *)entry;
+    const struct entry_sums *sums = (const void *)entry;
+    if (record_kind_has_body(entry->kind) && entry->bytes >= sizeof *push)
+        return push->n_terms > 0 ? push->body_bytes : 0;
+    const bool has_sums = entry->kind == RECORD_SUMS || entry->kind == RECORD_RESIDUALS ||
+                          entry->kind == RECORD_SNAPSHOT;
+    return has_sums && entry->bytes >= sizeof *sums ? sums->bytes : 0;
 }
 
 bool entry_is_checkpoint_part(const struct entry *entry)

@@ -41,6 +41,12 @@ bool entry_fits(const struct entry *entry, const unsigned char *end);
 /* The job name in a RECORD_PART or RECORD_RENAMED. NULL: the entry is too short. */
 const char *entry_job(const struct entry *entry);
 
+/* For two of RECORD_PART. */
+bool entry_parts_have_one_name(const struct entry *a, const struct entry *b);
+
+/* The bytes of the entry's body or sums, wherever they lie. */
+uint64_t entry_tensor_bytes(const struct entry *entry);
+
 /* True if the part of a RECORD_PART has the checkpoints of an elastic job. */
 bool entry_is_checkpoint_part(const struct entry *entry);
 bool entry_part_holds_weights(const struct entry *entry);

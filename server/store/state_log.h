@@ -74,11 +74,18 @@ void state_log_commit(struct state_log *log, const struct entry_room *room);
 
 /* -- Damage -- */
 
-/* The part has lost an entry or a tensor, so it must not be restored. */
+/* The part has lost an entry here, or a tensor. Held weights get a RECORD_DAMAGED, and keep their
+ * newest version that no loss can have changed. Other parts must not be restored. */
 void state_log_mark_lost(struct state_log *log, uint64_t part);
 
 /* Any part that has begun so far may have lost entries. */
 void state_log_mark_all_lost(struct state_log *log);
+
+/* The log has lost its end, so held weights may have lost pushes that were acknowledged. */
+void state_log_mark_cut(struct state_log *log);
+
+/* False if the log has never had a part with weights. */
+bool state_log_may_have_weights(const struct state_log *log);
 
 /* Appends RECORD_GONE for the marked parts. An elastic job with intact checkpoints loses only these
  * parts. Other jobs lose all their parts. No tombstone is written, so workers can recover an
@@ -88,6 +95,12 @@ MUST_USE enum code state_log_delete_lost(struct state_log *log, char *lost, size
 
 /* -- What a new core needs: nothing of deleted parts and retired rounds -- */
 
+struct stored_model {
+    uint64_t
+        intact_end; /* the first round that is damaged; `restore` can lower it. UINT64_MAX: none */
+    bool has_lost_entries; /* so other bodies may have got the ranges that its entries name */
+};
+
 /* How state_log_feed() restores a core. */
 struct feeding {
     struct core *core; /* NULL: `restore` only checks the records */
@@ -95,6 +108,10 @@ struct feeding {
     /* Reads the tensors that entry_read() leaves to its caller, and calls core_restore(). */
     enum code (*restore)(struct feeding *feeding, struct record *record, struct error *error);
     void *store; /* the argument for `restore` */
+
+    /* Set by state_log_feed(). */
+    uint64_t all_bytes;         /* of the tensors that the core needs */
+    struct stored_model *model; /* of the record's part; NULL: it holds no weights */
 };
 
 /* Gives what a new core needs to feeding->core. */

@@ -176,6 +176,8 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
         SET(to, version, weights_version(part));
     if (weights_are_loading(part))
         SET(to, loaded_bytes, part->loaded_bytes);
+    if (part->is_damaged)
+        SET(to, is_damaged, true);
     if (part->overflowed)
         SET(to, overflowed, (uint32_t)(part->overflowed - part->tape.nodes));
     to->spec = spec;

@@ -7,6 +7,7 @@
 #include "core/requests/initial_weights.h"
 #include "core/requests/runs.h"
 #include "core/rounds/admission.h"
+#include "core/rounds/damage.h"
 #include "core/rounds/jobs.h"
 #include "core/rounds/memory.h"
 #include "core/rounds/part.h"
@@ -122,7 +123,7 @@ static enum code create_part(struct core *core, const struct event *event, const
         admission_note_holding(part);
     if (admission_check(core, job, part, &part->needs, reply) != CODE_OK)
         return error->code;
-    if (snapshots_admit(core, part, error) != CODE_OK ||
+    if (damage_admit(event, error) != CODE_OK || snapshots_admit(core, part, error) != CODE_OK ||
         record_check_room(core, part, error) != CODE_OK)
         return error->code;
     const uint64_t first_round = most(part->placement.first_step, event->spec->initial_version);
@@ -252,8 +253,10 @@ void jobs_create(struct core *core, const struct event *event, struct update *up
     initial_expire(core, update, parts_find(core, spec->job, spec->name));
     struct job *job = core_find_job(core, spec->job);
     struct part *known = job == NULL ? NULL : job_find_part(job, spec->name);
-    if (known != NULL && weights_are_final(core, known)) {
+    if (known != NULL && damage_check(known, &reply->error) == CODE_OK &&
+        weights_are_final(core, known))
         weights_refuse_as_final(known, CODE_ALREADY_EXISTS, &reply->error);
+    if (reply->error.code != CODE_OK) {
         error_prefix(&reply->error, "cannot create job '%.60s': ", spec->job);
         return;
     }

@@ -194,9 +194,11 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
 void remove_unstarted_jobs(struct core *core)
 {
     core->is_just_restored = false;
-    list_each (link, &core->parts) /* its creator will send the weights again */
-        if (weights_are_loading(list_entry(link, struct part, link)))
-            remove_part(core, list_entry(link, struct part, link));
+    list_each (link, &core->parts) {
+        struct part *part = list_entry(link, struct part, link);
+        if (weights_are_loading(part) && !part->is_damaged) /* its creator will send them again */
+            remove_part(core, part);
+    }
     list_each (link, &core->jobs) {
         const struct elastic_job *elastic = list_entry(link, struct job, link)->elastic;
         if (elastic != NULL && !elastic_job_has_begun(elastic))

@@ -14,6 +14,7 @@
 #include "core/requests/pulled_copy.h"
 #include "core/requests/reply.h"
 #include "core/rounds/admission.h"
+#include "core/rounds/damage.h"
 #include "core/rounds/jobs.h"
 #include "core/rounds/partial_sums.h"
 #include "core/rounds/results.h"
@@ -486,8 +487,13 @@ static struct round *asked_round(const struct part *part, const struct event *ev
                                  struct error *error)
 {
     const struct pull_offer *ask = event->ask;
-    if (part->rules.holds_weights)
-        return round_need(part, asked_version(part, event), "pull", error);
+    if (part->rules.holds_weights) {
+        const uint64_t version = asked_version(part, event);
+        const bool may_be_lost = part->weights == nullptr || version >= round_open(part)->number;
+        return may_be_lost && damage_check(part, error) != CODE_OK
+                   ? nullptr
+                   : round_need(part, version, "pull", error);
+    }
     if (ask->has_round)
         return round_need(part, ask->round, "pull", error);
     struct round *closed = round_newest_closed(part);

@@ -222,6 +222,9 @@ static enum code check_gradients(struct offer_check *check)
             : grad_decide_list(tape, offer->contributions, offer->n_contributions, &ignored, error);
     if (check_nodes(check, n_valid) != CODE_OK)
         return error->code;
+    for (size_t i = 0; i < offer->n_contributions && n_ids > 0; i++)
+        if (tape->nodes[offer->contributions[i].node].rows > 0)
+            probe->n_rows += offer->contributions[i++].shape[0];
     probe->ignored = (uint32_t)ignored;
     probe->n_terms = (uint32_t)(offer->n_contributions - ignored - n_ids);
     return CODE_OK;

@@ -6,6 +6,7 @@
 #include "core/rounds/memory.h"
 #include "core/rounds/sources.h"
 #include "core/state.h"
+#include "fold/rows.h"
 
 /* False: the body is lent, or is small and in the same allocation behind the terms. */
 static bool has_buffer(const struct push *push)
@@ -18,7 +19,7 @@ uint64_t push_cost(const struct push *push)
     if (push->kind == PUSH_REPEAT)
         return 0;
     return (has_buffer(push) && push->body_place != BODY_GONE ? push->body_bytes : 0) +
-           push->own_bytes;
+           push->own_bytes + push->n_rows * ROW_FOLD_BYTES;
 }
 
 struct push *push_new(const struct push *like, uint32_t n_terms, uint64_t body_bytes)

@@ -70,6 +70,7 @@ struct push {
     unsigned char *body;            /* the staging of the tensors */
     uint64_t body_bytes;
     uint64_t own_bytes;          /* size of this structure, the terms and a small body */
+    uint64_t n_rows;             /* of tables, whose fold takes memory for each */
     bool granted;                /* the push has staging, which is included in part.staged_bytes */
     struct kept_scalar *scalars; /* scalars of the offer, until the push is added; NULL: none */
     uint32_t n_scalars;

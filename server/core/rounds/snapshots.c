@@ -123,7 +123,8 @@ static void begin(struct core *core, struct update *update, const struct round *
 static bool can_begin(const struct core *core, const struct part *part)
 {
     return is_recorded(core, part) && part->weights != nullptr && part->grads_bytes > 0 &&
-           part->logged_bytes > 0 && part->pins[PIN_OF_SNAPSHOT] == nullptr && !core->stopping;
+           part->logged_bytes > 0 && part->pins[PIN_OF_SNAPSHOT] == nullptr && !core->stopping &&
+           !part->is_damaged;
 }
 
 void snapshot_begin_if_due(struct core *core, struct update *update, const struct round *closed)

@@ -271,6 +271,11 @@ void disk_allocate(struct disk *, enum disk_file, uint64_t, uint64_t)
     /* As on a file system that copies on write, later writes can still lack space. */
 }
 
+bool disk_log_is_replaced(const struct disk *)
+{
+    return false;
+}
+
 void disk_trim(struct disk *d, enum disk_file file, uint64_t bytes)
 {
     struct sim_file *f = &d->files[file];

@@ -98,7 +98,7 @@ static void logs_of_other_versions_are_refused(void **state)
     assert_refused(f->path, "its format is 13, and this gradfoldd reads no newer format than 12");
     assert_int_equal(pwrite(fd, &(unsigned char){9}, 1, 8), 1);
     assert_refused(f->path, "its format is 9, and this gradfoldd reads no older format than 10");
-    format -= 2;
+    format -= 3;
     assert_int_equal(pwrite(fd, &format, 1, 8), 1);
     open_and_write(f->path, 2);
     close(fd);

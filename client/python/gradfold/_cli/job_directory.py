@@ -27,8 +27,11 @@ from gradfold._cli.errors import CommandError
 IDENTITY = "identity"
 PORT_FILE = "server.ports"
 _SERVER_LINK = "server"
-# The types of file systems that gradfoldd refuses: NFS, three of SMB, 9P, and FUSE
-_REMOTE_TYPES = (0x6969, 0x517B, 0xFF534D42, 0xFE534D42, 0x01021997, 0x65735546)
+# The types of file systems that gradfoldd refuses: see is_remote() in server/store/store.c
+_REMOTE_TYPES = (
+    *(0x6969, 0x517B, 0xFF534D42, 0xFE534D42, 0x01021997, 0x65735546),
+    *(0x19830326, 0x0BD00BD0, 0x00C36400, 0x47504653),
+)
 
 
 @dataclass(frozen=True)
