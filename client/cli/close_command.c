@@ -75,7 +75,8 @@ static enum exit_status closing_add_others(struct closing *closing, const struct
                                            const char *known)
 {
     json_auto_t *parts = NULL;
-    enum exit_status status = job_parts_read(line, "close a round of job", closing->name, &parts);
+    enum exit_status status =
+        job_parts_read(line, closing->client, "close a round of job", closing->name, &parts);
     for (size_t i = 0; i < json_array_size(parts) && status == STATUS_DONE; i++) {
         const json_t *entry = json_array_get(parts, i);
         const gf_part part = {.name = member_text(entry, "part"),

@@ -2,6 +2,10 @@
 
 #include "snapshot.h"
 
+enum {
+    SURVEYS_MAX = 3
+};
+
 /* A program that divides a job names its parts. One without a name is the job's only part. */
 static bool is_undivided(const json_t *parts)
 {
@@ -27,15 +31,31 @@ static void note_silent_servers(const struct http_clients *http, const char *job
                 server->address, job);
 }
 
-enum exit_status job_parts_read(const struct command_line *line, const char *verb, const char *job,
-                                json_t **parts)
+/* HTTP requests are not repeated, but those of the library are. So if the job's own server does not
+ * answer, the library waits for it. */
+static bool survey_parts(struct snapshot *snapshot, struct http_clients *http, gf_client *client,
+                         const char *job)
+{
+    const struct snapshot_choice choice = {.job = job, .parts = true, .jobs_max = SIZE_MAX};
+    for (int attempt = 1;; attempt++) {
+        const bool is_found = snapshot_take(snapshot, http, &choice);
+        const bool is_whole = is_found && json_array_size(snapshot->jobs) == snapshot->all_jobs;
+        if (is_whole || attempt == SURVEYS_MAX)
+            return is_found;
+        if (gf_job_describe(client, job, NULL, GF_DEFAULT_TIMEOUT, NULL, NULL) != GF_OK)
+            return is_found;
+        snapshot_free(snapshot);
+    }
+}
+
+enum exit_status job_parts_read(const struct command_line *line, gf_client *client,
+                                const char *verb, const char *job, json_t **parts)
 {
     static struct http_clients http;
-    const struct snapshot_choice choice = {.job = job, .parts = true, .jobs_max = SIZE_MAX};
     struct snapshot snapshot = {.servers = NULL};
     enum exit_status status = http_clients_open(&http, line);
     if (status == STATUS_DONE) {
-        const bool is_found = snapshot_take(&snapshot, &http, &choice);
+        const bool is_found = survey_parts(&snapshot, &http, client, job);
         if (json_array_size(snapshot.jobs) == snapshot.all_jobs && is_undivided(snapshot.jobs))
             note_silent_servers(&http, job);
         else

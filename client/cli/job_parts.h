@@ -5,9 +5,9 @@
 
 /* Sets *parts to a list of the answers of /v1/jobs/NAME?part=PART, which the caller frees after each
  * result. If the job has named parts, fails if a server does not answer, because it may have one.
- * Prints its error, which begins with "cannot VERB". */
-enum exit_status job_parts_read(const struct command_line *line, const char *verb, const char *job,
-                                json_t **parts);
+ * Prints its error, which begins with "cannot VERB". client: waits for a server that restarts. */
+enum exit_status job_parts_read(const struct command_line *line, gf_client *client,
+                                const char *verb, const char *job, json_t **parts);
 
 /* Does any server have a part of the job with a name? The library does not find such a job if the
  * numbers of its parts do not begin at 0. Prints nothing about servers that fail. */

@@ -1,6 +1,8 @@
 #include "job_settings.h"
 
+#include <inttypes.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 
 static const char *const reductions[] = {"sum", "mean", NULL};
@@ -36,15 +38,17 @@ json_t *job_settings_json(const gf_job *job)
     json_t *nodes = json_array();
     for (uint64_t id = 0; id < job->n_nodes; id++)
         json_array_append_new(nodes, node_json(&job->nodes[id]));
-    return json_pack(
-        "{s:s, s:I, s:I, s:I, s:s, s:s, s:s, s:I, s:s, s:b, s:I, s:o*, s:o}", "name", job->name,
-        "world_size", (json_int_t)job->world_size, "quorum", (json_int_t)job->quorum, "grace_ms",
-        (json_int_t)job->grace_ms, "reduction", word_of(reductions, (int)job->reduction),
-        "accumulation", word_of(accumulations, (int)job->accumulation), "non_finite",
-        word_of(non_finites, (int)job->non_finite), "retain_rounds", (json_int_t)job->retain_rounds,
-        "durability", word_of(durabilities, (int)job->durability), "error_feedback",
-        (int)job->error_feedback, "round_bytes", (json_int_t)job->round_bytes, "holds_weights",
-        job->holds_weights ? json_true() : NULL, "nodes", nodes);
+    return json_pack("{s:s, s:I, s:I, s:I, s:s, s:s, s:s, s:I, s:s, s:b, s:I, s:o*, s:o*, s:o}",
+                     "name", job->name, "world_size", (json_int_t)job->world_size, "quorum",
+                     (json_int_t)job->quorum, "grace_ms", (json_int_t)job->grace_ms, "reduction",
+                     word_of(reductions, (int)job->reduction), "accumulation",
+                     word_of(accumulations, (int)job->accumulation), "non_finite",
+                     word_of(non_finites, (int)job->non_finite), "retain_rounds",
+                     (json_int_t)job->retain_rounds, "durability",
+                     word_of(durabilities, (int)job->durability), "error_feedback",
+                     (int)job->error_feedback, "round_bytes", (json_int_t)job->round_bytes,
+                     "holds_weights", job->holds_weights ? json_true() : NULL, "sums_by_default",
+                     job->sums_by_default ? json_true() : NULL, "nodes", nodes);
 }
 
 /* -- Reading -- */
@@ -80,8 +84,15 @@ bool job_settings_read_rules(json_t *settings, gf_job_args *args)
     args->reduction = (gf_reduction)value_of_word(reductions, reduction);
     args->durability = (gf_durability)value_of_word(durabilities, durability);
     const bool has_known_words = args->reduction != 0 && args->durability != 0;
+    if (args->reduction == GF_SUM && json_is_true(json_object_get(settings, "sums_by_default")))
+        args->reduction = 0;
     return has_known_words && is_uint32(world_size) && is_uint32(quorum) &&
            is_uint32(retain_rounds) && grace_ms >= 0 && round_bytes >= 0;
+}
+
+size_t job_settings_count_nodes(const json_t *settings)
+{
+    return json_array_size(json_object_get(settings, "nodes"));
 }
 
 bool job_settings_read_node(json_t *settings, size_t id, gf_node *node)
@@ -94,6 +105,27 @@ bool job_settings_read_node(json_t *settings, size_t id, gf_node *node)
     node->auxiliary = is_auxiliary != 0;
     node->rows = (uint64_t)rows;
     return rows >= 0;
+}
+
+/* -- Other metadata of an export -- */
+
+const char *tensor_name_of_node(const gf_node *node, size_t id, struct short_text *memory)
+{
+    if (node->name != NULL && node->name[0] != '\0')
+        return node->name;
+    *memory = text_printf("#%zu", id);
+    return memory->text;
+}
+
+struct short_text training_text(uint64_t training)
+{
+    return text_printf("%016" PRIx64, training);
+}
+
+bool training_read(uint64_t *training, const char *text)
+{
+    *training = strtoull(text, NULL, 16);
+    return *training != 0 && strcmp(training_text(*training).text, text) == 0;
 }
 
 bool named_part_read(struct named_part *named, const char *text)

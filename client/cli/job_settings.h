@@ -5,14 +5,25 @@
 #include <gradfold/gradfold.h>
 #include <jansson.h>
 
+#include "output.h"
+
 /* NULL: there is no memory. */
 json_t *job_settings_json(const gf_job *job);
 
 /* Sets the rules that a job with held weights can choose. Returns false if one is missing or wrong. */
 bool job_settings_read_rules(json_t *settings, gf_job_args *args);
 
+size_t job_settings_count_nodes(const json_t *settings);
+
 /* Sets all but the dtype and the shape. The name is borrowed from `settings`. */
 bool job_settings_read_node(json_t *settings, size_t id, gf_node *node);
+
+/* The node's name, or else one such as "#3", which is written to `memory`. */
+const char *tensor_name_of_node(const gf_node *node, size_t id, struct short_text *memory);
+
+/* Convert between gf_job.training and its text. */
+struct short_text training_text(uint64_t training);
+bool training_read(uint64_t *training, const char *text);
 
 struct named_part {
     gf_part part;

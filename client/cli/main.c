@@ -45,9 +45,8 @@ static const struct command commands[] = {
      "Writes a job to a safetensors file: the newest checkpoint of an elastic job, and\n"
      "the held weights or else the newest sums of any other job. The metadata has the\n"
      "step, the version or the round. FILE may be a URL, such as\n"
-     "s3://bucket/model.safetensors. With --subtree KEY, the tensor names in the file\n"
-     "omit the prefix KEY, which is the form that load_state_dict() expects.\n"
-     "`gradfoldctl import` needs a file that was written without --subtree.",
+     "s3://bucket/model.safetensors. --weights-only, or --subtree KEY for an elastic\n"
+     "job, writes a file for load_state_dict(), which cannot be imported.",
      RUN(export), .path_operand = "FILE"},
     {"import", "create a job from exported weights or a checkpoint", "JOB FILE", "JOB", 2,
      "Creates a new job from a file that `gradfoldctl export` has written. FILE may be\n"

@@ -6,7 +6,6 @@
 
 #include "command.h"
 #include "job_parts.h"
-#include "job_settings.h"
 #include "storage/arrays.h"
 
 /* A file with only one of the parts would look like a backup of the whole job. */
@@ -27,7 +26,7 @@ static enum exit_status check_has_no_parts(const struct command_line *line, gf_c
                              "cannot export job '%s': NOT_FOUND: it is elastic, and has no "
                              "checkpoint yet",
                              job->name);
-    const enum exit_status status = job_parts_read(line, "export job", job->name, &parts);
+    const enum exit_status status = job_parts_read(line, client, "export job", job->name, &parts);
     if (status == STATUS_DONE && (json_array_size(parts) > 1 || job->part[0] != '\0'))
         return refuse_parts(job->name);
     return status;
@@ -35,10 +34,6 @@ static enum exit_status check_has_no_parts(const struct command_line *line, gf_c
 
 static enum exit_status check_has_values(const gf_job *job)
 {
-    if (job->is_loading)
-        return print_failure(STATUS_FAILED,
-                             "cannot export job '%s': its initial weights are not complete yet",
-                             job->name);
     if (!job->holds_weights && job->rounds[0].state == GF_ROUND_OPEN)
         return print_failure(STATUS_FAILED,
                              "cannot export job '%s': it has no sums yet, because no round has "
@@ -55,6 +50,20 @@ static uint64_t elements_of_array(const gf_array *array)
     return elements;
 }
 
+static enum exit_status read_given_names(struct pulled_job *pulled)
+{
+    json_error_t reason;
+    if (pulled->job->given_names == NULL)
+        return STATUS_DONE;
+    pulled->given_names = json_loads(pulled->job->given_names, 0, &reason);
+    if (pulled->given_names != NULL)
+        return STATUS_DONE;
+    return print_failure(STATUS_FAILED,
+                         "cannot export job '%s' with --weights-only: the names that its creator "
+                         "has given cannot be read: %s",
+                         pulled->job->name, reason.text);
+}
+
 /* Makes an array and a gradient for each node that the file will have. */
 static enum exit_status allocate_arrays(struct pulled_job *pulled, const char *subtree)
 {
@@ -67,16 +76,17 @@ static enum exit_status allocate_arrays(struct pulled_job *pulled, const char *s
         return print_no_memory();
     for (size_t id = 0; id < job->n_nodes; id++) {
         const gf_node *node = &job->nodes[id];
-        pulled->id_names[id] = text_printf("#%zu", id);
-        gf_array array = {.name = node->name[0] != '\0' ? node->name : pulled->id_names[id].text,
+        const char *name = tensor_name_of_node(node, id, &pulled->id_names[id]);
+        const char *given_name = json_string_value(json_object_get(pulled->given_names, name));
+        gf_array array = {.name = given_name != NULL ? given_name : name,
                           .dtype = node->dtype,
                           .shape = node->shape,
                           .ndim = node->ndim};
         if (node->frozen || name_in_subtree(array.name, subtree) == NULL)
             continue;
         const uint64_t bytes = gf_dtype_bytes(node->dtype, elements_of_array(&array));
-        array.data = malloc(bytes + 1);
-        if (array.data == NULL)
+        array.data = job->holds_weights ? NULL : malloc(bytes + 1);
+        if (array.data == NULL && !job->holds_weights)
             return print_no_memory();
         pulled->gradients[state->n_arrays] =
             (gf_gradient){.node = id, .data = array.data, .bytes = bytes};
@@ -107,14 +117,13 @@ static enum exit_status dequantize_blocks(gf_array *array)
     return STATUS_DONE;
 }
 
-/* One pull reads all arrays, so that they are of one version or round. */
-static enum exit_status pull_arrays(struct pulled_job *pulled, gf_client *client,
-                                    const gf_part *part)
+/* One pull reads all arrays, so that they are of one round. */
+static enum exit_status pull_sums(struct pulled_job *pulled, gf_client *client)
 {
     const gf_job *job = pulled->job;
     const gf_pull_args args = {.size = sizeof args,
                                .job = job->name,
-                               .part = part,
+                               .part = pulled->part,
                                .job_id = job->id,
                                .round = GF_NEWEST_ROUND,
                                .gradients = pulled->gradients,
@@ -129,14 +138,35 @@ static enum exit_status pull_arrays(struct pulled_job *pulled, gf_client *client
     return status;
 }
 
-static enum exit_status record_settings(struct pulled_job *pulled, const char *part)
+/* value NULL: the file lacks this key. */
+static void add_metadata(struct pulled_job *pulled, const char *key, const char *value)
 {
-    json_auto_t *settings = job_settings_json(pulled->job);
-    pulled->content = pulled->job->holds_weights ? CONTENT_WEIGHTS : CONTENT_SUMS;
+    const char **pair = pulled->metadata;
+    if (value == NULL)
+        return;
+    while (*pair != NULL)
+        pair += 2;
+    pair[0] = key;
+    pair[1] = value;
+}
+
+/* A file with only the weights names its training, too, so that no other one replaces it. */
+static enum exit_status record_settings(struct pulled_job *pulled, const char *part,
+                                        bool is_weights_only)
+{
+    const gf_job *job = pulled->job;
+    pulled->content = job->holds_weights ? CONTENT_WEIGHTS : CONTENT_SUMS;
+    if (job->holds_weights) {
+        pulled->training = training_text(job->training);
+        add_metadata(pulled, TRAINING_KEY, pulled->training.text);
+    }
+    if (is_weights_only)
+        return STATUS_DONE;
+    json_auto_t *settings = job_settings_json(job);
     pulled->settings = json_dumps(settings, JSON_COMPACT);
-    const char *const metadata[] = {SETTINGS_KEY, pulled->settings, part != NULL ? PART_KEY : NULL,
-                                    part, NULL};
-    memcpy(pulled->metadata, metadata, sizeof metadata);
+    add_metadata(pulled, SETTINGS_KEY, pulled->settings);
+    add_metadata(pulled, PART_KEY, part);
+    add_metadata(pulled, GIVEN_NAMES_KEY, job->given_names);
     return pulled->settings != NULL ? STATUS_DONE : print_no_memory();
 }
 
@@ -145,30 +175,34 @@ enum exit_status pulled_job_read(struct pulled_job *pulled, const struct command
 {
     const char *name = line->operands[0], *part_text = command_line_text(line, "part");
     const char *subtree = command_line_text(line, "subtree");
-    struct named_part named;
+    const bool is_weights_only = command_line_on(line, "weights-only");
     gf_error error;
-    if (part_text != NULL && !named_part_read(&named, part_text))
+    if (part_text != NULL && !named_part_read(&pulled->named, part_text))
         return print_failure(STATUS_USAGE, "cannot use --part '%s': write NAME or NAME:NUMBER",
                              part_text);
-    const gf_part *part = part_text != NULL ? &named.part : NULL;
+    const gf_part *part = pulled->part = part_text != NULL ? &pulled->named.part : NULL;
     const gf_code code =
         gf_job_describe(client, name, part, GF_DEFAULT_TIMEOUT, &pulled->job, &error);
     if (code == GF_NOT_FOUND && part == NULL && job_has_named_parts(line, name))
         return refuse_parts(name);
     enum exit_status status = print_call(code, &error, NULL, "export job", name);
+    if (status == STATUS_DONE && is_weights_only && !pulled->job->holds_weights)
+        return print_failure(STATUS_USAGE,
+                             "cannot export job '%s' with --weights-only: it holds no weights. For "
+                             "the model of an elastic job, use --subtree",
+                             name);
     if (status == STATUS_DONE && part == NULL)
         status = check_has_no_parts(line, client, pulled->job);
     if (status == STATUS_DONE)
         status = check_has_values(pulled->job);
+    if (status == STATUS_DONE && is_weights_only)
+        status = read_given_names(pulled);
     if (status == STATUS_DONE)
         status = allocate_arrays(pulled, subtree);
+    if (status == STATUS_DONE && !pulled->job->holds_weights)
+        status = pull_sums(pulled, client);
     if (status == STATUS_DONE)
-        status = pull_arrays(pulled, client, part);
-    if (status == STATUS_DONE)
-        status = record_settings(pulled, part_text);
-    if (status == STATUS_DONE && pulled->job->has_overflowed)
-        print_failure(STATUS_DONE, "the weights of node %" PRIu32 " of job '%s' have overflowed",
-                      pulled->job->overflowed_node, name);
+        status = record_settings(pulled, part_text, is_weights_only);
     return status;
 }
 
@@ -179,6 +213,7 @@ void pulled_job_free(struct pulled_job *pulled)
     free(pulled->arrays);
     free(pulled->gradients);
     free(pulled->id_names);
+    json_decref(pulled->given_names);
     free(pulled->settings);
     gf_job_free(pulled->job);
 }

@@ -2,21 +2,29 @@
 #pragma once
 
 #include "command.h"
+#include "job_settings.h"
 #include "storage/checkpoint_file.h"
 
-#define SETTINGS_KEY "job"  /* metadata: job_settings_json() */
-#define PART_KEY     "part" /* metadata: the option --part of the export */
+#define SETTINGS_KEY    "job"         /* metadata: job_settings_json() */
+#define PART_KEY        "part"        /* metadata: the option --part of the export */
+#define GIVEN_NAMES_KEY "given_names" /* metadata: gf_job.given_names */
 
 struct pulled_job {
-    gf_checkpoint checkpoint; /* the arrays have the order of the nodes */
+    /* The arrays have the order of the nodes. Held weights have no step and no data here, because
+     * they come from a weight_stream. */
+    gf_checkpoint checkpoint;
     enum file_content content;
-    const char *metadata[5]; /* for checkpoint_file_options */
+    const char *metadata[9];    /* for checkpoint_file_options */
+    struct short_text training; /* "" for sums */
+    gf_job *job;
+    const gf_part *part;    /* NULL: the job has no parts */
+    gf_gradient *gradients; /* what is pulled for each array */
 
     /* The memory that the fields above point to. */
-    gf_job *job;
+    struct named_part named;
     gf_array *arrays;
-    gf_gradient *gradients;      /* what is pulled for each array */
     struct short_text *id_names; /* of the nodes that have no name, by their ids */
+    json_t *given_names;
     char *settings;
 };
 

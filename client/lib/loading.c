@@ -20,9 +20,10 @@ enum {
 
 /* -- Checks -- */
 
-static gf_code initial_check_tensor(const gf_job_args *args, const gf_tensor *tensor,
+static gf_code initial_check_tensor(const struct loading *loading, const gf_tensor *tensor,
                                     gf_error *error)
 {
+    const gf_job_args *args = loading->args;
     char given[SHAPE_TEXT_MAX], expected[SHAPE_TEXT_MAX];
     uint64_t elements, bytes;
     if (tensor->node >= args->n_nodes)
@@ -39,13 +40,14 @@ static gf_code initial_check_tensor(const gf_job_args *args, const gf_tensor *te
                       shape_text(expected, node->shape, node->ndim));
     if (!shape_size((enum dtype)node->dtype, node->shape, node->ndim, &elements, &bytes))
         return report(error, GF_INVALID_ARGUMENT, "the shape is too large");
-    if (tensor->data == NULL && bytes > 0)
+    if (tensor->data == NULL && bytes > 0 && loading->reader == NULL)
         return report(error, GF_INVALID_ARGUMENT, "data is NULL");
     return GF_OK;
 }
 
-static gf_code initial_check_tensors(const gf_job_args *args, gf_error *error)
+static gf_code initial_check_tensors(const struct loading *loading, gf_error *error)
 {
+    const gf_job_args *args = loading->args;
     if (args->initial == NULL)
         return report(error, GF_INVALID_ARGUMENT,
                       "gf_job_args: n_initial is %zu, but initial is NULL", args->n_initial);
@@ -57,7 +59,7 @@ static gf_code initial_check_tensors(const gf_job_args *args, gf_error *error)
         const uint64_t id = args->initial[i].node;
         const char *name = id < args->n_nodes ? args->nodes[id].name : NULL;
         gf_error reason;
-        code = initial_check_tensor(args, &args->initial[i], &reason);
+        code = initial_check_tensor(loading, &args->initial[i], &reason);
         if (code == GF_OK && is_given[id])
             code = report(&reason, GF_INVALID_ARGUMENT, "they are given twice");
         if (code == GF_OK)
@@ -87,13 +89,14 @@ static gf_code initial_check_plain_job(const gf_job_args *args, gf_error *error)
     return GF_OK;
 }
 
-gf_code initial_check(const gf_job_args *args, gf_error *error)
+gf_code initial_check(const struct loading *loading, gf_error *error)
 {
+    const gf_job_args *args = loading->args;
     if (args->nodes == NULL && args->n_nodes > 0) /* spec_message_init() refuses that */
         return GF_OK;
     if (!args->holds_weights)
         return initial_check_plain_job(args, error);
-    return args->n_initial > 0 ? initial_check_tensors(args, error) : GF_OK;
+    return args->n_initial > 0 ? initial_check_tensors(loading, error) : GF_OK;
 }
 
 /* -- Sending -- */
@@ -104,6 +107,7 @@ struct sender {
     uint64_t piece_bytes;
     size_t tensor;    /* the index in args->initial at which the next piece begins */
     uint64_t element; /* and the element of that tensor */
+    uint8_t *buffers; /* with a reader: room for the pieces in flight */
 };
 
 static uint32_t loading_timeout_ms(const struct loading *loading)
@@ -119,9 +123,16 @@ static uint64_t elements_of(const gf_tensor *tensor)
     return elements;
 }
 
-/* Submits the next piece. After the last one, that is the final push. */
-static gf_code sender_submit(struct sender *sender, gf_op **op, gf_error *error)
+static gf_code refuse_reader(gf_error *error)
 {
+    return report(error, GF_CLIENT_CANCELLED, "they cannot be read");
+}
+
+/* Submits the next piece as ops[slot]. After the last one, that is the final push. */
+static gf_code sender_submit(struct sender *sender, gf_op *ops[], size_t slot, gf_error *error)
+{
+    const gf_initial_reader *reader = sender->loading->reader;
+    uint8_t *buffer = reader != NULL ? sender->buffers + slot * PIECE_BYTES_MAX : NULL;
     const gf_job_args *job = sender->loading->args;
     gf_tensor tensors[PIECE_TENSORS_MAX];
     uint64_t lengths[PIECE_TENSORS_MAX];
@@ -138,10 +149,12 @@ static gf_code sender_submit(struct sender *sender, gf_op **op, gf_error *error)
         const uint64_t size = gf_dtype_bytes(whole->dtype, 1);
         const uint64_t left = elements_of(whole) - sender->element;
         const uint64_t length = MIN(left, room / size);
-        const uint8_t *data = whole->data;
+        const uint8_t *data = reader != NULL ? buffer : whole->data;
+        const uint64_t offset =
+            reader != NULL ? sender->piece_bytes - room : sender->element * size;
         lengths[push.n_tensors] = length;
         tensors[push.n_tensors] = (gf_tensor){whole->node, whole->dtype, &lengths[push.n_tensors],
-                                              1, length > 0 ? data + sender->element * size : NULL};
+                                              1, length > 0 ? data + offset : NULL};
         push.n_tensors++;
         room -= length * size;
         sender->element += length;
@@ -150,7 +163,14 @@ static gf_code sender_submit(struct sender *sender, gf_op **op, gf_error *error)
         sender->tensor++;
         sender->element = 0;
     }
-    return call_push(sender->loading->client, &push, options, op, error);
+    if (reader != NULL) {
+        const bool is_read =
+            push.final ? reader->end(reader->context)
+                       : reader->read(reader->context, buffer, sender->piece_bytes - room);
+        if (!is_read)
+            return refuse_reader(error);
+    }
+    return call_push(sender->loading->client, &push, options, &ops[slot], error);
 }
 
 /* Waits for a piece, if there is one, and frees it. */
@@ -179,20 +199,29 @@ static gf_code sender_run(struct sender *sender, gf_error *error)
     gf_op *ops[PIECES_IN_FLIGHT] = {NULL};
     gf_code code = GF_OK;
     size_t next = 0;
+    const gf_initial_reader *reader = sender->loading->reader;
+    if (reader != NULL) {
+        if (!reader->begin(reader->context))
+            return refuse_reader(error);
+        sender->buffers = malloc((size_t)PIECES_IN_FLIGHT * PIECE_BYTES_MAX);
+        if (sender->buffers == NULL)
+            return report(error, GF_CLIENT_NO_MEMORY, "no memory for the pieces");
+    }
     for (; code == GF_OK && sender->tensor < sender->loading->args->n_initial; next++) {
         code = sender_wait(sender, &ops[next % PIECES_IN_FLIGHT], error);
         if (code == GF_OK)
-            code = sender_submit(sender, &ops[next % PIECES_IN_FLIGHT], error);
+            code = sender_submit(sender, ops, next % PIECES_IN_FLIGHT, error);
     }
     /* The server would accept the final push also after a piece that it has refused. */
     for (size_t i = 0; i < PIECES_IN_FLIGHT && code == GF_OK; i++)
         code = sender_wait(sender, &ops[(next + i) % PIECES_IN_FLIGHT], error);
     if (code == GF_OK)
-        code = sender_submit(sender, &ops[0], error);
+        code = sender_submit(sender, ops, 0, error);
     if (code == GF_OK)
         code = sender_wait(sender, &ops[0], error);
     for (size_t i = 0; i < PIECES_IN_FLIGHT; i++)
         gf_op_free(ops[i]);
+    free(sender->buffers);
     return code;
 }
 

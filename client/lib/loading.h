@@ -11,22 +11,24 @@
  *   3  the loading does not advance           the call ends after its timeout */
 #pragma once
 
+#include "gradfold/pieces.h"
 #include "lib/client.h"
 
-/* The state of one gf_job_create(). All fields but the first two begin as 0. */
+/* The state of one gf_job_create(). All fields but the first three begin as 0. */
 struct loading {
     gf_client *client;
     const gf_job_args *args;
-    uint64_t own_id;   /* the part to which this call has last sent its tensors */
-    unsigned attempts; /* how often it has begun to send them */
-    uint64_t seen_id;  /* the part, and its loaded bytes, when the loading last advanced */
+    const gf_initial_reader *reader; /* NULL: the tensors have their data */
+    uint64_t own_id;                 /* the part to which this call has last sent its tensors */
+    unsigned attempts;               /* how often it has begun to send them */
+    uint64_t seen_id; /* the part, and its loaded bytes, when the loading last advanced */
     uint64_t seen_bytes;
     uint64_t advanced_ms;
     uint32_t pause_ms; /* before the next CreateJob */
 };
 
-/* Checks the fields of `args` that are about weights. */
-gf_code initial_check(const gf_job_args *args, gf_error *error);
+/* Checks the arguments that are about weights. */
+gf_code initial_check(const struct loading *loading, gf_error *error);
 
 /* Takes an answer to CreateJob with is_loading. Sends the tensors, or waits a moment. After GF_OK,
  * the caller sends CreateJob again. */

@@ -2,7 +2,7 @@
 
 #include "lib/call.h"
 
-gf_code gf_pull_piece(gf_client *client, const gf_pull_args *args, const gf_piece *piece,
+gf_code gf_pull_piece(gf_client *client, const gf_pull_args *args, const gf_piece_range *piece,
                       gf_pull_result *result, gf_error *error)
 {
     Gradfold__V1__Piece message = GRADFOLD__V1__PIECE__INIT;

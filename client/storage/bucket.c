@@ -346,28 +346,68 @@ int bucket_list(struct bucket *bucket, const char *url, storage_visit *visit, vo
     return call_end(&call);
 }
 
-int bucket_read(struct bucket *bucket, const char *url, uint64_t bytes_max, uint8_t **content,
-                uint64_t *bytes, struct error *error)
+struct bucket_download {
+    struct bucket_call call;
+    uint64_t left;        /* bytes that the caller has not read yet */
+    uint64_t frame_bytes; /* of these, the rest of the present FRAME_DATA */
+};
+
+/* A short answer must not pass for a damaged file. */
+static void download_next_frame(struct bucket_download *download, enum frame_kind kind,
+                                struct bucket_frame *frame)
+{
+    char text[TEXT_BYTES_MAX];
+    if (!call_next_frame(&download->call, frame, text))
+        call_fail(&download->call, EIO, "the bucket has sent only a part of the file");
+    else if (frame->kind != kind || frame->payload_bytes > download->left)
+        call_lose_helper(&download->call);
+}
+
+int bucket_download_open(struct storage_reader *reader, struct bucket *bucket, const char *url,
+                         uint64_t bytes_max, struct error *error)
 {
     struct bucket_frame frame = {.kind = FRAME_READ, .number = bytes_max};
-    struct bucket_call call = call_begin(bucket, frame, url, error);
-    char text[TEXT_BYTES_MAX];
-    uint64_t room = 0;
-    while (call_next_frame(&call, &frame, text)) {
-        if (frame.kind == FRAME_ENTRY && *content == NULL) {
-            room = MIN(frame.number, SSIZE_MAX);
-            *content = malloc(room + 1);
-            call_fail(&call, *content == NULL ? ENOMEM : 0, NULL);
-        } else if (frame.kind == FRAME_DATA && frame.payload_bytes <= room - *bytes) {
-            call_receive(&call, *content + *bytes, frame.payload_bytes);
-            *bytes += frame.payload_bytes;
-        } else {
-            call_lose_helper(&call);
-        }
+    struct bucket_download *download = reader->download = calloc(1, sizeof *download);
+    if (download == NULL) {
+        error_set(error, CODE_UNAVAILABLE, "%s", strerror(ENOMEM));
+        return ENOMEM;
     }
-    if (*content == NULL || *bytes < room) /* a short answer must not pass for a damaged file */
-        call_fail(&call, EIO, "the bucket has sent only a part of the file");
-    return call_end(&call);
+    download->call = call_begin(bucket, frame, url, error);
+    download_next_frame(download, FRAME_ENTRY, &frame);
+    if (download->call.failure == 0)
+        reader->bytes = download->left = MIN(frame.number, SSIZE_MAX);
+    return download->call.failure;
+}
+
+int bucket_download_read(struct bucket_download *download, void *data, uint64_t bytes,
+                         uint64_t *got, struct error *error)
+{
+    struct bucket_call *call = &download->call;
+    call->error = error;
+    bytes = MIN(bytes, download->left);
+    for (*got = 0; *got < bytes && call->failure == 0;) {
+        if (download->frame_bytes == 0) {
+            struct bucket_frame frame = {};
+            download_next_frame(download, FRAME_DATA, &frame);
+            download->frame_bytes = frame.payload_bytes;
+        }
+        const uint64_t n = MIN(bytes - *got, download->frame_bytes);
+        if (!call_receive(call, (uint8_t *)data + *got, n))
+            break;
+        *got += n;
+        download->frame_bytes -= n;
+        download->left -= n;
+    }
+    if (download->left == 0 && !call->is_done)
+        call_await_done(call);
+    return call->failure;
+}
+
+/* Before the end of the file, this also ends the helper. */
+void bucket_download_close(struct bucket_download *download)
+{
+    call_end(&download->call);
+    free(download);
 }
 
 static ssize_t upload_on_write(void *context, const char *data, size_t bytes)

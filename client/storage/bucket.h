@@ -29,9 +29,12 @@ void bucket_cancel(struct bucket *bucket);
 int bucket_list(struct bucket *bucket, const char *url, storage_visit *visit, void *context,
                 struct error *error);
 
-/* *content is the caller's after a failure, too. */
-int bucket_read(struct bucket *bucket, const char *url, uint64_t bytes_max, uint8_t **content,
-                uint64_t *bytes, struct error *error);
+/* Sets the reader's download, also after a failure, and its bytes. */
+int bucket_download_open(struct storage_reader *reader, struct bucket *bucket, const char *url,
+                         uint64_t bytes_max, struct error *error);
+int bucket_download_read(struct bucket_download *download, void *data, uint64_t bytes,
+                         uint64_t *got, struct error *error);
+void bucket_download_close(struct bucket_download *download);
 
 int bucket_write(struct bucket *bucket, const char *url, const struct storage_content *content,
                  struct error *error);

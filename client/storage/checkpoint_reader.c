@@ -3,9 +3,15 @@
  *   1. The tensors must fill the file without gaps or overlaps.
  *   2. The checksum must be right, if there is one.
  *   3. The metadata "arrays" describes the state, and the file must have just those arrays. Without
- *      that metadata, each tensor is an array. */
+ *      that metadata, each tensor is an array.
+ *
+ * Steps 1 and 3 need only the header, so a file that is read in pieces has step 2 at its end. */
 #include <errno.h>
 #include <string.h>
+#include <sys/param.h>
+
+#define XXH_INLINE_ALL
+#include <xxhash.h>
 
 #include "base/body_hash.h"
 #include "base/stored_format.h"
@@ -15,12 +21,20 @@ struct tensor_range {
     uint64_t begin, end;
 };
 
+struct file_stream {
+    XXH3_state_t hash; /* of all bytes before `position` */
+    struct storage *storage;
+    const char *path;
+    struct storage_reader reader;
+    uint64_t position;
+    uint64_t data_begin;
+};
+
 struct file_reader {
     struct checkpoint_file *file;
-    uint8_t *data; /* the bytes after the header */
-    uint64_t data_bytes;
-    json_t *unused; /* the tensors that no array has taken yet */
-    json_t *leaves; /* from python_leaves() */
+    uint64_t data_bytes; /* after the header */
+    json_t *unused;      /* the tensors that no array has taken yet */
+    json_t *leaves;      /* from python_leaves() */
     struct error *error;
 };
 
@@ -63,22 +77,30 @@ static int compare_tensor_ranges(const void *left, const void *right)
     return (a->end > b->end) - (a->end < b->end);
 }
 
+/* The offset of the first tensor. 0: the file is too short for its header. content: the first 8
+ * bytes, if the file has so many. */
+static uint64_t data_begin(const uint8_t *content, uint64_t file_bytes)
+{
+    uint64_t length = UINT64_MAX;
+    if (file_bytes >= sizeof length)
+        memcpy(&length, content, sizeof length);
+    const bool fits = length <= FILE_HEADER_BYTES_MAX && length <= file_bytes - sizeof length;
+    return fits ? sizeof length + length : 0;
+}
+
 static bool parse_file_header(struct file_reader *reader, uint64_t bytes)
 {
     struct checkpoint_file *file = reader->file;
-    uint64_t length = UINT64_MAX;
+    const uint64_t begin = data_begin(file->content, bytes);
     json_error_t reason;
-    if (bytes >= sizeof length)
-        memcpy(&length, file->content, sizeof length);
-    if (length > FILE_HEADER_BYTES_MAX || length > bytes - sizeof length)
+    if (begin == 0)
         return file_fail(reader->error, "the file is truncated, or is not a safetensors file");
-    file->header =
-        json_loadb((char *)file->content + sizeof length, length, JSON_REJECT_DUPLICATES, &reason);
+    file->header = json_loadb((char *)file->content + sizeof begin, begin - sizeof begin,
+                              JSON_REJECT_DUPLICATES, &reason);
     if (!json_is_object(file->header))
         return file_fail(reader->error, "the header is not a JSON object: %s",
                          file->header == NULL ? reason.text : "it is a list");
-    reader->data = file->content + sizeof length + length;
-    reader->data_bytes = bytes - sizeof length - length;
+    reader->data_bytes = bytes - begin;
     reader->unused = json_copy(file->header);
     if (json_object_size(reader->unused) != json_object_size(file->header))
         return file_fail(reader->error, "no memory");
@@ -121,17 +143,21 @@ static bool check_tensor_ranges(struct file_reader *reader)
            file_fail(reader->error, "the file has bytes after its last tensor");
 }
 
-static bool check_file_checksum(struct file_reader *reader, uint64_t bytes)
+static bool refuse_checksum(struct error *error)
 {
-    struct checkpoint_file *file = reader->file;
-    uint64_t checksum;
-    memcpy(&checksum, file->content + bytes - sizeof checksum, sizeof checksum);
-    file->has_checksum = json_object_del(reader->unused, CHECKSUM_TENSOR) == 0;
-    if (file->has_checksum && checksum != xxh3(file->content, bytes - sizeof checksum, 0))
-        return file_fail(reader->error,
-                         "the checksum is wrong, so the file is damaged. If you have edited the "
-                         "file, save it without the tensor '" CHECKSUM_TENSOR "'");
-    return true;
+    return file_fail(error, "the checksum is wrong, so the file is damaged. If you have edited the "
+                            "file, save it without the tensor '" CHECKSUM_TENSOR "'");
+}
+
+static bool take_checksum_tensor(struct file_reader *reader)
+{
+    const struct tensor_range range =
+        range_of_tensor(json_object_get(reader->unused, CHECKSUM_TENSOR));
+    if (json_object_del(reader->unused, CHECKSUM_TENSOR) != 0)
+        return true;
+    reader->file->has_checksum =
+        range.end == reader->data_bytes && range.end - range.begin == sizeof(uint64_t);
+    return reader->file->has_checksum || refuse_checksum(reader->error);
 }
 
 static bool parse_metadata(struct file_reader *reader)
@@ -143,10 +169,15 @@ static bool parse_metadata(struct file_reader *reader)
     if (checkpoint_file_metadata(file, "subtree") != NULL)
         return file_fail(reader->error,
                          "the file has only a part of a state. Export the job without --subtree");
+    if (checkpoint_file_metadata(file, WEIGHTS_ONLY_KEY) != NULL)
+        return file_fail(reader->error,
+                         "the file has only a model's tensors. Export the job without "
+                         "--weights-only, or pass the tensors to create_job() as `initial=`");
     if (step == NULL)
-        return file_fail(
-            reader->error,
-            "the metadata 'step' is missing. If you edit an exported file, keep all its metadata");
+        return file_fail(reader->error,
+                         "the metadata 'step' is missing, so the file is no export. To begin with "
+                         "pretrained weights, load them and pass them to create_job() as "
+                         "`initial=`. If you edit an exported file, keep all its metadata");
     file->checkpoint.step = step_of_text(step);
     if (file->checkpoint.step == UINT64_MAX)
         return file_fail(reader->error, "the metadata '%s' must be an integer of at least 0",
@@ -212,7 +243,7 @@ static bool take_stored_tensor(struct file_reader *reader, const struct stored_a
     if (range.end - range.begin != stored->bytes)
         return file_fail(reader->error, "the size of the tensor '%.100s' does not fit its shape",
                          stored->key);
-    reader->file->arrays[index].data = reader->data + range.begin;
+    reader->file->offsets[index] = range.begin;
     json_object_del(reader->unused, stored->key);
     return true;
 }
@@ -246,7 +277,8 @@ static bool take_stored_arrays(struct file_reader *reader)
     const size_t n = json_object_size(file->descriptions);
     state->arrays = file->arrays = calloc(n + 1, sizeof *file->arrays);
     file->numbers = calloc(n + 1, sizeof *file->numbers);
-    if (file->arrays == NULL || file->numbers == NULL)
+    file->offsets = calloc(n + 1, sizeof *file->offsets);
+    if (file->arrays == NULL || file->numbers == NULL || file->offsets == NULL)
         return file_fail(reader->error, "no memory");
     for (void *at = json_object_iter(file->descriptions); at != NULL;
          at = json_object_iter_next(file->descriptions, at)) {
@@ -263,17 +295,42 @@ static bool take_stored_arrays(struct file_reader *reader)
            file_fail(reader->error, "the tensor '%.100s' is not part of the exported state", extra);
 }
 
-bool checkpoint_file_parse(struct checkpoint_file *file, uint8_t *content, uint64_t bytes,
-                           struct error *error)
+/* file->content begins with the header. bytes: of the whole file. */
+static bool check_header(struct checkpoint_file *file, uint64_t bytes, struct error *error)
 {
     struct file_reader reader = {.file = file, .error = error};
-    *file = (struct checkpoint_file){.content = content};
     const bool is_ok = parse_file_header(&reader, bytes) && check_file_format(file, error) &&
-                       check_tensor_ranges(&reader) && check_file_checksum(&reader, bytes) &&
+                       check_tensor_ranges(&reader) && take_checksum_tensor(&reader) &&
                        parse_metadata(&reader) && take_stored_arrays(&reader);
     json_decref(reader.unused);
     json_decref(reader.leaves);
     return is_ok;
+}
+
+/* -- Whole files -- */
+
+/* The Python numbers have their data already. */
+static void point_arrays_into(struct checkpoint_file *file, uint8_t *data)
+{
+    for (size_t i = 0; i < file->checkpoint.state.n_arrays; i++)
+        if (file->arrays[i].data == NULL)
+            file->arrays[i].data = data + file->offsets[i];
+}
+
+bool checkpoint_file_parse(struct checkpoint_file *file, uint8_t *content, uint64_t bytes,
+                           struct error *error)
+{
+    *file = (struct checkpoint_file){.content = content};
+    const bool has_valid_header = check_header(file, bytes, error);
+    if (file->has_checksum) { /* damage is the better explanation of a wrong header, too */
+        uint64_t checksum;
+        memcpy(&checksum, content + bytes - sizeof checksum, sizeof checksum);
+        if (checksum != xxh3(content, bytes - sizeof checksum, 0))
+            return refuse_checksum(error);
+    }
+    if (has_valid_header)
+        point_arrays_into(file, content + data_begin(content, bytes));
+    return has_valid_header;
 }
 
 bool checkpoint_file_read(struct checkpoint_file *file, struct storage *storage, const char *path,
@@ -287,6 +344,111 @@ bool checkpoint_file_read(struct checkpoint_file *file, struct storage *storage,
         return false;
     return checkpoint_file_parse(file, content, bytes, error);
 }
+
+/* -- Files in pieces -- */
+
+bool checkpoint_file_take(struct checkpoint_file *file, void *data, uint64_t bytes,
+                          struct error *error)
+{
+    struct file_stream *stream = file->stream;
+    uint64_t got;
+    file->read_errno = storage_reader_read(&stream->reader, data, bytes, &got, error);
+    if (file->read_errno != 0)
+        return false;
+    XXH3_64bits_update(&stream->hash, data, got);
+    stream->position += got;
+    return got == bytes || file_fail(error, "the file is truncated");
+}
+
+/* Opens the file, and reads up to its first tensor. *header: from malloc(), the caller's. */
+static bool stream_begin(struct checkpoint_file *file, uint8_t **header, struct error *error)
+{
+    struct file_stream *stream = file->stream;
+    uint8_t length[sizeof(uint64_t)];
+    storage_reader_close(&stream->reader);
+    XXH3_64bits_reset(&stream->hash);
+    stream->position = 0;
+    file->read_errno =
+        storage_reader_open(&stream->reader, stream->storage, stream->path, UINT64_MAX, error);
+    if (file->read_errno != 0)
+        return false;
+    if (!checkpoint_file_take(file, length, MIN(sizeof length, stream->reader.bytes), error))
+        return false;
+    const uint64_t begin = MAX(data_begin(length, stream->reader.bytes), sizeof length);
+    *header = malloc(begin);
+    if (*header == NULL)
+        return file_fail(error, "no memory");
+    memcpy(*header, length, stream->position);
+    return checkpoint_file_take(file, *header + sizeof length, begin - sizeof length, error);
+}
+
+bool checkpoint_file_open(struct checkpoint_file *file, struct storage *storage, const char *path,
+                          struct error *error)
+{
+    struct file_stream *stream = aligned_alloc(alignof(struct file_stream), sizeof *stream);
+    *file = (struct checkpoint_file){.stream = stream};
+    if (stream == NULL)
+        return file_fail(error, "no memory");
+    *stream = (struct file_stream){.storage = storage, .path = path};
+    if (!stream_begin(file, &file->content, error))
+        return false;
+    stream->data_begin = stream->position;
+    if (check_header(file, stream->reader.bytes, error))
+        return true;
+    checkpoint_file_finish(file, error); /* damage is the better explanation */
+    return false;
+}
+
+bool checkpoint_file_finish(struct checkpoint_file *file, struct error *error)
+{
+    struct file_stream *stream = file->stream;
+    uint8_t skipped[1 << 16];
+    uint64_t stored;
+    if (!file->has_checksum)
+        return true;
+    const uint64_t end = stream->reader.bytes - sizeof stored;
+    while (stream->position < end)
+        if (!checkpoint_file_take(file, skipped, MIN(end - stream->position, sizeof skipped),
+                                  error))
+            return false;
+    const uint64_t checksum = XXH3_64bits_digest(&stream->hash);
+    if (!checkpoint_file_take(file, &stored, sizeof stored, error))
+        return false;
+    return stored == checksum || refuse_checksum(error);
+}
+
+bool checkpoint_file_rewind(struct checkpoint_file *file, struct error *error)
+{
+    struct file_stream *stream = file->stream;
+    const uint64_t file_bytes = stream->reader.bytes;
+    uint8_t *header = NULL;
+    if (stream->position == stream->data_begin)
+        return true;
+    bool is_ok = stream_begin(file, &header, error);
+    const bool is_same = is_ok && stream->reader.bytes == file_bytes &&
+                         stream->position == stream->data_begin &&
+                         memcmp(header, file->content, stream->data_begin) == 0;
+    if (is_ok && !is_same)
+        is_ok = file_fail(error, "the file was replaced while it was read");
+    free(header);
+    return is_ok;
+}
+
+bool checkpoint_file_load(struct checkpoint_file *file, struct error *error)
+{
+    const uint64_t begin = file->stream->data_begin, bytes = file->stream->reader.bytes;
+    const uint64_t end = bytes - (file->has_checksum ? sizeof(uint64_t) : 0);
+    uint8_t *content = realloc(file->content, bytes);
+    if (content == NULL)
+        return file_fail(error, "no memory");
+    file->content = content;
+    point_arrays_into(file, content + begin);
+    if (!checkpoint_file_take(file, content + begin, end - begin, error))
+        return false;
+    return checkpoint_file_finish(file, error);
+}
+
+/* -- Headers alone -- */
 
 /* Returns 0 or an errno. *header stays NULL if the file has none. */
 static int read_file_header(struct storage *storage, const char *path, json_t **header,
@@ -307,16 +469,25 @@ static int read_file_header(struct storage *storage, const char *path, json_t **
     return failure;
 }
 
-bool checkpoint_file_read_step(struct storage *storage, const char *path, uint64_t *step,
-                               enum file_content *content, struct error *error)
+bool checkpoint_file_summarize(struct storage *storage, const char *path,
+                               struct checkpoint_summary *summary, struct error *error)
 {
     struct checkpoint_file file = {.header = NULL};
     const int failure = read_file_header(storage, path, &file.header, error);
     const bool has_known_format = check_file_format(&file, error);
-    const uint64_t stored =
+    const uint64_t step =
         step_of_text(checkpoint_file_metadata(&file, file_content_counter(file.kind)));
-    *step = stored != UINT64_MAX ? stored : 0;
-    *content = file.kind;
+    const char *training = checkpoint_file_metadata(&file, TRAINING_KEY);
+    *summary = (struct checkpoint_summary){};
+    if (step != UINT64_MAX)
+        *summary = (struct checkpoint_summary){
+            .is_export = true,
+            .is_partial = checkpoint_file_metadata(&file, "subtree") != NULL ||
+                          checkpoint_file_metadata(&file, WEIGHTS_ONLY_KEY) != NULL,
+            .content = file.kind,
+            .step = step};
+    if (summary->is_export && file.kind == CONTENT_WEIGHTS && training != NULL)
+        snprintf(summary->training, sizeof summary->training, "%s", training);
     json_decref(file.header);
     return has_known_format && (failure == 0 || failure == ENOENT);
 }
@@ -327,6 +498,10 @@ void checkpoint_file_free(struct checkpoint_file *file)
         free((void *)(uintptr_t)file->arrays[i].shape);
     free(file->arrays);
     free(file->numbers);
+    free(file->offsets);
+    if (file->stream != NULL)
+        storage_reader_close(&file->stream->reader);
+    free(file->stream);
     free(file->content);
     json_decref(file->descriptions);
     json_decref(file->header);

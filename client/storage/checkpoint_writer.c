@@ -1,5 +1,6 @@
 /* PyTorch computes in the mapped file, so each tensor is aligned: the header is padded to 8 bytes,
- * and wide types come first. The header lists the tensors by offset, as fastsafetensors needs. */
+ * and wide types come first. The header lists the tensors by offset, as fastsafetensors needs.
+ * The arrays of a source must keep their order, so an F64 after an F32 may be aligned to 4 bytes. */
 #include <errno.h>
 #include <inttypes.h>
 #include <string.h>
@@ -22,6 +23,12 @@ struct file_plan {
     char *header;
     uint64_t data_bytes;
 };
+
+/* load_state_dict() refuses an extra tensor, so a file for other programs has none. */
+static bool plan_has_checksum(const struct file_plan *plan)
+{
+    return plan->options->subtree == NULL && !plan->options->is_weights_only;
+}
 
 static bool select_arrays(struct file_plan *plan, const gf_state *state, struct error *error)
 {
@@ -91,6 +98,8 @@ static bool put_metadata(json_t *metadata, const struct file_plan *plan,
         return false;
     if (subtree != NULL)
         return header_put(metadata, "subtree", json_string(subtree), error);
+    if (plan->options->is_weights_only)
+        return header_put(metadata, WEIGHTS_ONLY_KEY, json_string("true"), error);
     if (tree != NULL && tree[0] != '\0' && !header_put(metadata, "tree", json_string(tree), error))
         return false;
     return header_put(metadata, "arrays", describe_arrays(plan), error);
@@ -120,7 +129,8 @@ static bool plan_header(struct file_plan *plan, const gf_checkpoint *checkpoint,
     uint64_t offset = 0;
     bool is_ok = header_put(header, METADATA_KEY, metadata, error) &&
                  put_metadata(metadata, plan, checkpoint, error);
-    qsort(plan->stored, plan->n_stored, sizeof *plan->stored, compare_widest_first);
+    if (plan->options->source == NULL)
+        qsort(plan->stored, plan->n_stored, sizeof *plan->stored, compare_widest_first);
     for (size_t i = 0; is_ok && i < plan->n_stored; i++) {
         const struct stored_array *stored = &plan->stored[i];
         json_t *entry = stored->is_number
@@ -129,7 +139,7 @@ static bool plan_header(struct file_plan *plan, const gf_checkpoint *checkpoint,
                                            stored->bytes, &offset);
         is_ok = header_put(stored->is_number ? metadata : header, stored->key, entry, error);
     }
-    if (is_ok && plan->options->subtree == NULL) { /* load_state_dict() refuses an extra tensor */
+    if (is_ok && plan_has_checksum(plan)) {
         json_t *shape = json_pack("[i]", (int)sizeof(uint64_t));
         is_ok = header_put(header, CHECKSUM_TENSOR,
                            tensor_entry("U8", shape, sizeof(uint64_t), &offset), error);
@@ -165,6 +175,39 @@ static bool write_hashed(struct hashed_file *to, const void *data, uint64_t byte
     return true;
 }
 
+static bool write_arrays(struct hashed_file *to, const struct file_plan *plan)
+{
+    for (size_t i = 0; i < plan->n_stored; i++) {
+        const struct stored_array *stored = &plan->stored[i];
+        const void *data;
+        if (stored->is_number)
+            continue;
+        if (!array_read(stored->array, &data)) {
+            errno = ECANCELED;
+            return false;
+        }
+        if (!write_hashed(to, data, stored->bytes))
+            return false;
+    }
+    return true;
+}
+
+static bool write_from_source(struct hashed_file *to, const struct file_plan *plan)
+{
+    const struct checkpoint_source *source = plan->options->source;
+    uint64_t left = plan->data_bytes - (plan_has_checksum(plan) ? sizeof(uint64_t) : 0);
+    while (left > 0) {
+        const void *data;
+        size_t bytes;
+        if (!source->next(source->context, &data, &bytes))
+            return false;
+        if (!write_hashed(to, data, bytes))
+            return false;
+        left -= bytes;
+    }
+    return true;
+}
+
 static bool write_planned(const struct checkpoint_sink *sink, const struct file_plan *plan)
 {
     const uint64_t text_bytes = strlen(plan->header), header_bytes = (text_bytes + 7) / 8 * 8;
@@ -177,20 +220,10 @@ static bool write_planned(const struct checkpoint_sink *sink, const struct file_
         !write_hashed(&to, plan->header, text_bytes) ||
         !write_hashed(&to, "       ", header_bytes - text_bytes))
         return false;
-    for (size_t i = 0; i < plan->n_stored; i++) {
-        const struct stored_array *stored = &plan->stored[i];
-        const void *data;
-        if (stored->is_number)
-            continue;
-        if (!array_read(stored->array, &data)) {
-            errno = ECANCELED;
-            return false;
-        }
-        if (!write_hashed(&to, data, stored->bytes))
-            return false;
-    }
+    if (!(plan->options->source != NULL ? write_from_source : write_arrays)(&to, plan))
+        return false;
     const uint64_t checksum = XXH3_64bits_digest(&to.hash);
-    return plan->options->subtree != NULL || sink->write(sink->context, &checksum, sizeof checksum);
+    return !plan_has_checksum(plan) || sink->write(sink->context, &checksum, sizeof checksum);
 }
 
 static void file_plan_free(struct file_plan *plan)

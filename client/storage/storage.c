@@ -61,33 +61,19 @@ static int directory_list(const char *directory, storage_visit *visit, void *con
 }
 
 /* Does not map the file, because a read error of a mounted bucket would then kill the process. */
-static int read_open_file(FILE *file, uint64_t bytes_max, uint8_t **content, uint64_t *bytes,
+static int directory_open(struct storage_reader *reader, const char *path, uint64_t bytes_max,
                           struct error *error)
 {
     struct stat status;
-    if (fstat(fileno(file), &status) != 0)
+    reader->file = fopen(path, "re");
+    if (reader->file == NULL || fstat(fileno(reader->file), &status) != 0)
         return with_system_reason(errno, error);
     if (!S_ISREG(status.st_mode)) {
         error_set(error, CODE_INVALID_ARGUMENT, "it is not a regular file");
         return EISDIR;
     }
-    const size_t wanted = MIN((uint64_t)status.st_size, bytes_max);
-    *content = malloc(wanted + 1);
-    if (*content == NULL)
-        return with_system_reason(ENOMEM, error);
-    *bytes = fread(*content, 1, wanted, file);
-    return ferror(file) ? with_system_reason(errno, error) : 0;
-}
-
-static int directory_read(const char *path, uint64_t bytes_max, uint8_t **content, uint64_t *bytes,
-                          struct error *error)
-{
-    FILE *file = fopen(path, "re");
-    if (file == NULL)
-        return with_system_reason(errno, error);
-    const int failure = read_open_file(file, bytes_max, content, bytes, error);
-    fclose(file);
-    return failure;
+    reader->bytes = MIN((uint64_t)status.st_size, bytes_max);
+    return 0;
 }
 
 static int directory_write(const char *path, const struct storage_content *content,
@@ -169,16 +155,47 @@ int storage_list(struct storage *storage, const char *directory, storage_visit *
     return with_system_reason(directory_list(storage_local_path(directory), visit, context), error);
 }
 
+int storage_reader_open(struct storage_reader *reader, struct storage *storage, const char *path,
+                        uint64_t bytes_max, struct error *error)
+{
+    *reader = (struct storage_reader){};
+    if (storage->bucket != NULL)
+        return bucket_download_open(reader, storage->bucket, path, bytes_max, error);
+    return directory_open(reader, storage_local_path(path), bytes_max, error);
+}
+
+int storage_reader_read(struct storage_reader *reader, void *data, uint64_t bytes, uint64_t *got,
+                        struct error *error)
+{
+    if (reader->download != NULL)
+        return bucket_download_read(reader->download, data, bytes, got, error);
+    *got = fread(data, 1, bytes, reader->file);
+    return ferror(reader->file) ? with_system_reason(errno, error) : 0;
+}
+
+void storage_reader_close(struct storage_reader *reader)
+{
+    if (reader->download != NULL)
+        bucket_download_close(reader->download);
+    if (reader->file != NULL)
+        fclose(reader->file);
+    *reader = (struct storage_reader){};
+}
+
 int storage_read(struct storage *storage, const char *path, uint64_t bytes_max, uint8_t **content,
                  uint64_t *bytes, struct error *error)
 {
-    int failure;
+    struct storage_reader reader;
     *content = NULL;
     *bytes = 0;
-    if (storage->bucket != NULL)
-        failure = bucket_read(storage->bucket, path, bytes_max, content, bytes, error);
-    else
-        failure = directory_read(storage_local_path(path), bytes_max, content, bytes, error);
+    int failure = storage_reader_open(&reader, storage, path, bytes_max, error);
+    if (failure == 0) {
+        *content = malloc(reader.bytes + 1);
+        failure = *content != NULL
+                      ? storage_reader_read(&reader, *content, reader.bytes, bytes, error)
+                      : with_system_reason(ENOMEM, error);
+    }
+    storage_reader_close(&reader);
     if (failure != 0) {
         free(*content);
         *content = NULL;

@@ -62,6 +62,22 @@ bool storage_cancel(struct storage *storage);
 int storage_list(struct storage *storage, const char *directory, storage_visit *visit,
                  void *context, struct error *error);
 
+/* A file that is read from front to back. At a URL, other operations wait until it is closed. */
+struct storage_reader {
+    uint64_t bytes; /* of the file, but at most bytes_max */
+    FILE *file;
+    struct bucket_download *download;
+};
+
+/* Call storage_reader_close() after both results. */
+int storage_reader_open(struct storage_reader *reader, struct storage *storage, const char *path,
+                        uint64_t bytes_max, struct error *error);
+
+/* *got is less than `bytes` only after a failure, or if the file has shrunk. */
+int storage_reader_read(struct storage_reader *reader, void *data, uint64_t bytes, uint64_t *got,
+                        struct error *error);
+void storage_reader_close(struct storage_reader *reader);
+
 /* Reads the first bytes_max bytes, or all that there are. content: from malloc(), the caller's. */
 int storage_read(struct storage *storage, const char *path, uint64_t bytes_max, uint8_t **content,
                  uint64_t *bytes, struct error *error);

@@ -7,6 +7,7 @@
 #include "storage/checkpoint_file.h"
 
 #define METADATA_KEY          "__metadata__"
+#define WEIGHTS_ONLY_KEY      "weights_only"
 #define file_fail(error, ...) (error_set(error, CODE_INVALID_ARGUMENT, __VA_ARGS__), false)
 
 enum {

@@ -62,6 +62,23 @@ void whole_file_sync_name(char *path)
     }
 }
 
+static bool fill_with_copy(FILE *file, const void *path)
+{
+    char block[1 << 16];
+    FILE *from = fopen(path, "re");
+    if (from == NULL)
+        return false;
+    size_t n;
+    do
+        n = fread(block, 1, sizeof block, from);
+    while (n > 0 && fwrite(block, 1, n, file) == n);
+    const bool is_whole = n == 0 && !ferror(from);
+    const int failure = errno;
+    fclose(from);
+    errno = failure;
+    return is_whole;
+}
+
 bool whole_file_write(const char *path, bool replaces, whole_file_fill *fill, const void *context,
                       struct error *error)
 {
@@ -77,7 +94,7 @@ bool whole_file_write(const char *path, bool replaces, whole_file_fill *fill, co
     if (failure == 0) {
         failure = give_final_name(temporary, path, replaces);
         if (lacks_rename(failure))
-            failure = whole_file_write_directly(path, replaces, fill, context);
+            failure = whole_file_write_directly(path, replaces, fill_with_copy, temporary);
         /* A bucket's rename is not atomic either: it may have deleted the old file. */
         keeps_temporary = failure != 0 && failure != EEXIST && failure != EISDIR;
         if (!keeps_temporary)

@@ -7,7 +7,7 @@
  *   1  a bucket reports a failed upload only at close(): that is an error like any other
  *   2  the file system cannot refuse to replace a file: link() is used. If that is missing too, the
  *      name is tested first, so two writers at the same moment can both succeed
- *   2  the file system cannot rename: the content is written again, under the final name. If that
+ *   2  the file system cannot rename: the temporary file is copied to the final name. If that
  *      fails, the temporary file stays, and the error names it */
 #pragma once
 
@@ -16,7 +16,7 @@
 
 #include "base/error.h"
 
-/* Writes the whole content, and may be called twice. Returns false, with errno, if that fails. */
+/* Writes the whole content. Returns false, with errno, if that fails. */
 typedef bool whole_file_fill(FILE *file, const void *context);
 
 bool whole_file_write(const char *path, bool replaces, whole_file_fill *fill, const void *context,

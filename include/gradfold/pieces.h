@@ -8,18 +8,32 @@
 #define GF_PIECE_BYTES_MAX (4u << 20)
 
 /* A range that begins in the first node of a pull, and goes on through its other nodes. */
-typedef struct gf_piece {
+typedef struct gf_piece_range {
     bool begins; /* pins the newest version. Each other piece lies behind the one before */
     uint64_t first_element;
     uint64_t elements; /* of all nodes together */
-} gf_piece;
+} gf_piece_range;
 
 /* Pulls a piece of one version while the rounds go on. The gradients have ascending nodes, none of
  * them empty, and each has the `bytes` of its share of the piece. The server keeps the version until
  * its last byte is pulled, or until the handle is closed.
  *
  * GF_STALE_ROUND: the server has given up the version, so the export must begin again. */
-GF_API gf_code gf_pull_piece(gf_client *client, const gf_pull_args *args, const gf_piece *piece,
-                             gf_pull_result *result, gf_error *error);
+GF_API gf_code gf_pull_piece(gf_client *client, const gf_pull_args *args,
+                             const gf_piece_range *piece, gf_pull_result *result, gf_error *error);
+
+/* Gives the data of gf_job_args.initial, one tensor after the other. Each function returns false to
+ * end the creation with GF_CLIENT_CANCELLED. */
+typedef struct gf_initial_reader {
+    bool (*begin)(void *context); /* is called again if the server has lost what was sent */
+    bool (*read)(void *context, void *data, size_t bytes);
+    bool (*end)(void *context); /* all data is sent, and the job does not exist yet */
+    void *context;
+} gf_initial_reader;
+
+/* Like gf_job_create(), for initial tensors without `data`. */
+GF_API gf_code gf_job_create_reading(gf_client *client, const gf_job_args *args,
+                                     const gf_initial_reader *reader, gf_job **job,
+                                     gf_error *error);
 
 #endif

@@ -26,10 +26,16 @@ class _Stall:
 
 class Proxy:
     def __init__(
-        self, target, cut=math.inf, forgets=math.inf, bytes_a_second=math.inf, delay_seconds=0
+        self,
+        target,
+        cut=math.inf,
+        forgets=math.inf,
+        bytes_a_second=math.inf,
+        delay_seconds=0,
+        port=0,
     ):
         self.target, self._cut, self._forgets = target, cut, forgets
-        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._listener = socket.create_server(("127.0.0.1", port))
         self.address = "{}:{}".format(*self._listener.getsockname())
         self.bytes = self.connections = 0
         self.is_deaf = False

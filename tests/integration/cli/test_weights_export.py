@@ -1,4 +1,5 @@
 # Tests export_command.c, pulled_job.c, job_settings.c, import_command.c, watch_commands.c.
+# Tests imported_weights.c, replaced_file.c.
 """What gradfoldctl does with held weights, and how it exports sums."""
 
 import os
@@ -94,16 +95,109 @@ class Exports(Case):
             assert "Choose a different name" in self.error("import", job, "a")
         assert self.client.pull(self.job).round == 2
 
-    def test_an_export_never_replaces_a_later_version(self):
-        self.train(self.job, 2)
-        self.train(self.new, 1)
+    def content(self, name="a"):
+        with open(self.path(name), "rb") as file:
+            return file.read()
+
+    def refusal(self, job, *options):
+        """Returns the error of an export that must keep the file "a"."""
+        before = self.content()
+        said = self.error("export", "--force", *options, job, "a", status=FILE)
+        assert self.content() == before and not [n for n in os.listdir(self.folder) if "." in n]
+        return said
+
+    def test_an_import_continues_the_training_and_replaces_no_later_version(self):
+        self.train(self.job, 1)
         self.output("export", self.job, "a")
-        said = self.error("export", "--force", self.new, "a", status=FILE)
-        assert "it has version 2, and the job has only version 1" in said
-        assert self.read()[1]["version"] == "2"
+        self.output("import", self.new, "a")
+        self.train(self.job, 1)
+        self.output("export", "--force", self.job, "a")
+        assert "it has version 2, and the job has only version 1" in self.refusal(self.new)
         self.train(self.new, 2)
         self.output("export", "--force", self.new, "a")
         assert self.read()[1]["version"] == "3"
+
+    def test_no_other_training_replaces_a_backup(self):
+        self.train(self.job, 1)
+        self.output("export", self.job, "a")
+        self.client.delete_job(self.job)
+        self.train(self.job, 2)
+        assert "version 1 of a different training" in self.refusal(self.job)
+        sums = {"x": np.ones(1)}
+        self.client.create_job(self.new, sums, 1)
+        for number in range(3):
+            self.client.push_pull(self.new, number, 0, 0, sums)
+        assert "a different training" in self.refusal(self.new)
+
+    def test_a_file_that_names_no_training_is_replaced_by_any_later_version(self):
+        self.train(self.job, 2)
+        self.train(self.new, 1)
+        self.output("export", self.job, "a")
+        tensors, metadata = self.read()
+        del metadata["training"]
+        safetensors_numpy.save_file(tensors, self.path("a"), metadata)
+        assert "it has version 2, and the job has only version 1" in self.refusal(self.new)
+        self.train(self.new, 2)
+        self.output("export", "--force", self.new, "a")
+
+    def test_overflowed_weights_replace_no_backup(self):
+        large = {"w": np.full(2, 3e38, "f4")}
+        self.client.create_job(self.job, large, 1, initial=large)
+        self.output("export", self.job, "a")
+        self.client.push_pull(self.job, 1, 0, 0, large)
+        assert "overflowed" in self.refusal(self.job)
+
+    def test_a_file_for_other_programs_replaces_no_backup(self):
+        self.train(self.job, 1)
+        self.output("export", self.job, "a")
+        for option in "--weights-only", "--subtree=model":
+            assert "it is a backup" in self.refusal(self.job, option)
+        for options in ["--weights-only"], ["--weights-only"], []:
+            self.output("export", "--force", *options, self.job, "b")
+
+    def test_only_the_weights_are_written_under_their_given_names(self):
+        names = ["dense/kernel:0", 'größe "2"', "dense.kernel_3a1"]
+        model = {name: np.full(2, index, "f4") for index, name in enumerate(names)}
+        tree = model | {"layers": [{"a b": np.ones(1)}]}
+        self.client.create_job(self.job, tree, 1, initial=tree)
+        self.output("export", self.job, "a")
+        self.output("import", self.new, "a")
+        for job in self.job, self.new:
+            self.output("export", "--weights-only", job, job)
+            loaded = safetensors_numpy.load_file(self.path(job))
+            assert loaded.pop("layers.0.a b") == 1
+            np.testing.assert_equal(loaded, model)
+        assert "initial=" in self.error("import", "other", self.job, status=FILE)
+
+    def test_a_pretrained_file_is_refused_with_the_way_in(self):
+        safetensors_numpy.save_file({"w": TABLE}, self.path("a"), {"format": "pt"})
+        assert "initial=" in self.error("import", self.new, "a", status=FILE)
+
+    def test_an_import_matches_tensors_by_name(self):
+        model = {name: np.full((2, 2), index, "f4") for index, name in enumerate("qkv")}
+        self.client.create_job(self.job, model, 1, initial=model)
+        self.output("export", self.job, "a")
+        tensors, metadata = self.read()
+        del metadata["arrays"]  # the library sorts the tensors by name
+        renamed = {"q": tensors["q"], "key": tensors["k"], "v": tensors["v"]}
+        for edited, reason in (renamed, "'k' is missing"), (tensors | renamed, "'key' is no node"):
+            safetensors_numpy.save_file(edited, self.path("b"), metadata)
+            assert reason in self.error("import", self.new, "b", status=FILE)
+        tensors["k"] = model["k"] = np.arange(6, dtype="f4").reshape(3, 2)
+        safetensors_numpy.save_file(tensors, self.path("b"), metadata)
+        self.output("import", self.new, "b")
+        np.testing.assert_equal(self.client.pull(self.new).arrays, model)
+
+    def test_an_import_keeps_whether_the_reduction_was_named(self):
+        model = {"w": np.zeros(1, "f4")}
+        for reduction in None, "sum":
+            old, new = f"{self.job}-{reduction}", f"{self.new}-{reduction}"
+            self.client.create_job(old, model, 1, initial=model, reduction=reduction)
+            self.output("export", old, old)
+            self.output("import", new, old)
+        self.client.push(f"{self.new}-sum", 1, 0, 0, model, final=True, weight=2)
+        with pytest.raises(gradfold.InvalidArgument, match="reduction"):
+            self.client.push(f"{self.new}-None", 1, 0, 0, model, final=True, weight=2)
 
     def test_an_edited_file_is_imported_only_with_its_settings(self):
         self.train(self.job, 1)
@@ -122,10 +216,13 @@ class Exports(Case):
     def test_a_damaged_file_makes_no_job(self):
         self.train(self.job, 1)
         self.output("export", self.job, "a")
-        header, data = tensor_file.read(self.path("a"))
-        tensor_file.write(self.path("a"), header, bytes([data[0] ^ 1]) + data[1:])
-        assert "damaged" in self.error("import", self.new, "a", status=FILE)
-        assert self.new not in self.client.jobs()
+        _, data = tensor_file.read(self.path("a"))
+        for value in b"\1\0\0\0", b"\xff" * 4:  # the server itself refuses the NaN
+            damaged = self.content()[: -len(data)] + value + data[4:]
+            with open(self.path("b"), "wb") as file:
+                file.write(damaged)
+            assert "damaged" in self.error("import", self.new, "b", status=FILE)
+            assert self.new not in self.client.jobs()
 
     def test_an_export_during_a_training_has_one_whole_version(self):
         zeros = {name: np.zeros(1 << 18, "f4") for name in "xy"}

@@ -276,6 +276,16 @@ def test_all_parts_of_an_export_but_the_last_have_one_size(bucket):
         assert ctl("import", where, "copy", file).returncode == 0
 
 
+def test_held_weights_pass_through_a_bucket_in_pieces(bucket):
+    model = {"w": np.arange(5 << 20, dtype="f4"), "b": np.ones(3)}
+    with checked_server() as server, gradfold.connect(server.address) as client:
+        client.create_job("held", model, 1, initial=model)
+        where, file = f"--server={server.address}", f"{bucket.url}/model.safetensors"
+        assert ctl("export", where, "held", file).stderr == ""
+        assert ctl("import", where, "copy", file).stderr == ""
+        np.testing.assert_equal(client.pull("copy").arrays, model)
+
+
 def test_a_missing_python_or_package_names_the_remedy(bucket, tmp_path):
     file = f"{bucket.url}/README"
     assert "apt install python3-pip" in ctl("import", "job", file, python="no-python").stderr

@@ -2,11 +2,13 @@
 #include <errno.h>
 #include <glob.h>
 #include <setjmp.h>
+#include <signal.h>
 #include <stdarg.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/resource.h>
 #include <unistd.h>
 
 #include <cmocka.h>
@@ -81,13 +83,28 @@ static void a_file_is_replaced_only_if_asked_and_only_by_a_complete_one(void **s
     }
 }
 
+/* Writes its text, and leaves no room for a copy. */
+static bool fill_the_disk(FILE *file, const void *text)
+{
+    struct rlimit limit;
+    fputs(text, file);
+    fflush(file);
+    signal(SIGXFSZ, SIG_IGN);
+    getrlimit(RLIMIT_FSIZE, &limit);
+    limit.rlim_cur = 1;
+    return setrlimit(RLIMIT_FSIZE, &limit) == 0;
+}
+
 static void a_failure_without_rename_keeps_and_names_the_complete_file(void **state)
 {
     struct error error;
+    struct rlimit limit;
     (void)state;
     file_system = WITHOUT_RENAME;
-    fills_until_failure = 2;
-    assert_false(whole_file_write("a", true, fill_with_text, "new", &error));
+    getrlimit(RLIMIT_FSIZE, &limit);
+    const bool is_written = whole_file_write("a", true, fill_the_disk, "new", &error);
+    setrlimit(RLIMIT_FSIZE, &limit);
+    assert_false(is_written);
     const char *name = expect_only_file("new");
     assert_string_not_equal(name, "a");
     assert_non_null(strstr(error.message, name));

@@ -1,0 +1,169 @@
+# Tests weight_stream.c, imported_weights.c, export_command.c, job_parts.c, lib/pieces.c.
+"""Exports and imports of held weights that need many pieces, or lose their server."""
+
+import os
+import signal
+import subprocess
+
+import numpy as np
+import pytest
+import tensor_file
+from harness import checked_server
+from proxy import Proxy
+from server import wait_until
+from tool import INTERRUPTED, SECONDS, binary
+
+import gradfold
+from gradfold import Node
+
+MIB = 1 << 20
+MODEL = {"w": np.arange(2 * MIB, dtype="f4")}
+
+
+@pytest.fixture
+def server(tmp_path):
+    with checked_server(state_dir=tmp_path / "state") as started:
+        yield started
+
+
+@pytest.fixture
+def client(server):
+    with gradfold.connect(server.address) as connected:
+        yield connected
+
+
+def proxy_of(server):
+    host, port = server.address.split(":")
+    return Proxy((host, int(port)))
+
+
+@pytest.fixture
+def proxy(server):
+    with proxy_of(server) as made:
+        yield made
+
+
+@pytest.fixture
+def file(tmp_path):
+    (tmp_path / "backups").mkdir()
+    return tmp_path / "backups" / "model"
+
+
+def start(through, *arguments):
+    command = [binary(), *arguments, "--quiet", f"--server={through.address}"]
+    return subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
+
+
+def finish(process, status=0):
+    said = process.communicate(timeout=SECONDS)[1]
+    assert process.returncode == status, said
+    return said
+
+
+def values_in(file):
+    header, data = tensor_file.read(file)
+    return {
+        name: np.frombuffer(data[slice(*entry["data_offsets"])], f"f{int(entry['dtype'][1:]) // 8}")
+        for name, entry in header.items()
+        if name not in ("__metadata__", "gradfold.checksum")
+    }
+
+
+def test_nodes_of_all_sizes_and_types_keep_their_values(server, client, file):
+    random = np.random.default_rng(0)
+    sizes = [0, 16383, 1, MIB + 1, 0, *random.integers(0, 40, 2500), MIB // 2 + 3, 0]
+    model = {
+        f"n{index}": random.standard_normal(size).astype(random.choice(["f4", "f8"]))
+        for index, size in enumerate(sizes)
+    }
+    client.create_job("old", model, 1, initial=model)
+    finish(start(server, "export", "old", file))
+    np.testing.assert_equal(values_in(file), model)
+    finish(start(server, "import", "new", file))
+    np.testing.assert_equal(client.pull("new").arrays, model)
+
+
+def test_weights_without_any_element_are_exported(server, client, file):
+    client.create_job("old", [Node("empty", (0, 2))], 1, initial={})
+    finish(start(server, "export", "old", file))
+    finish(start(server, "import", "new", file))
+    assert client.pull("new")["empty"].shape == (0, 2)
+
+
+def test_both_commands_need_less_memory_than_the_weights(file):
+    """A limit of the data segment counts all that malloc() returns, and the stacks of threads."""
+    limit = ["prlimit", f"--data={96 * MIB}", f"--stack={MIB}", binary()]
+    if subprocess.run([*limit, "--version"], capture_output=True, check=False).returncode != 0:
+        pytest.skip("a sanitizer needs more memory")
+    with checked_server() as server, gradfold.connect(server.address) as client:
+        client.create_job("old", [Node("table", (MIB, 32), rows=1)], 1, initial={})
+        for command in ["export", "old"], ["import", "new"]:
+            subprocess.run([*limit, *command, file, f"--server={server.address}"], check=True)
+    assert file.stat().st_size > 128 * MIB
+
+
+def begin_export(proxy, file):
+    """Returns an export that has written a part of its file, and whose next pull is held back."""
+    proxy.recordings = []
+    finish(start(proxy, "export", "job", file))
+    proxy.stall_after(max(map(len, proxy.recordings)) - 100)
+    export = start(proxy, "export", "--force", "job", file)
+    wait_until(lambda: proxy.is_stalled() and len(os.listdir(file.parent)) == 2, "a partial file")
+    return export
+
+
+def test_an_export_begins_again_after_a_restart(server, client, proxy, file):
+    client.create_job("job", MODEL, 1, initial=MODEL)
+    export = begin_export(proxy, file)
+    client.push("job", 1, 0, 0, MODEL, final=True)
+    server.kill()
+    server.start()
+    proxy.release()
+    finish(export)
+    np.testing.assert_equal(values_in(file), {"w": 2 * MODEL["w"]})
+    assert os.listdir(file.parent) == [file.name]
+
+
+def test_an_interrupted_export_leaves_only_the_old_file(client, proxy, file):
+    client.create_job("job", MODEL, 1, initial=MODEL)
+    export = begin_export(proxy, file)
+    export.send_signal(signal.SIGINT)
+    finish(export, INTERRUPTED)
+    assert os.listdir(file.parent) == [file.name]
+
+
+@pytest.mark.parametrize("connection", [1, 2], ids=["search for a checkpoint", "list of parts"])
+def test_an_export_waits_for_a_restart_before_its_pulls(server, client, file, connection):
+    """Each of these steps has a connection of its own, which the restart breaks."""
+
+    class StallingList(list):
+        def append(self, recording):
+            if len(self) == connection:
+                proxy.stall_after(10)
+            super().append(recording)
+
+    client.create_job("job", [Node("w", (2,))], 1, initial={})
+    proxy = proxy_of(server)
+    proxy.recordings = StallingList()
+    export = start(proxy, "export", "job", file)
+    wait_until(proxy.is_stalled, "the request")
+    proxy.close()
+    with pytest.raises(subprocess.TimeoutExpired):
+        export.wait(0.3)
+    with Proxy(proxy.target, port=int(proxy.address.split(":")[1])):
+        finish(export)
+
+
+def test_an_import_begins_again_and_its_training_survives_a_restart(server, client, proxy, file):
+    model = {"a/b": MODEL["w"]}
+    client.create_job("old", model, 1, initial=model)
+    finish(start(server, "export", "old", file))
+    proxy.cut_after(3 * MIB)
+    finish(start(proxy, "import", "new", file))
+    assert proxy.bytes > 10 * MIB
+    server.kill()
+    server.start()
+    for job in "old", "new":
+        finish(start(server, "export", "--force", job, file))
+    finish(start(server, "export", "--weights-only", "new", file.with_name("plain")))
+    np.testing.assert_equal(values_in(file.with_name("plain")), model)
