@@ -112,6 +112,8 @@ PURE_HEADERS = {
     "stdlib.h",
     "string.h",
 }
+# A fold and a reader of weights share this structure outside of the core's steps.
+LOCK_OF_READERS = "server/core/rounds/saved_rows.c", "pthread.h"
 # The only system headers that these folders may include. Other folders may include any.
 SYSTEM_ONLY = {
     "include/gradfold": {"stdbool.h", "stddef.h", "stdint.h"},
@@ -218,7 +220,7 @@ def include_direction(source):
             reason = f'"{included}" climbs out of its folder: name the layer'
         elif folder is not None and bracket == '"':
             reason = _refused_own(folder, source.path, included)
-        elif folder is not None:
+        elif folder is not None and (source.path, included) != LOCK_OF_READERS:
             reason = _refused_system(folder, included)
         if reason is not None:
             yield source.at(line, "include-direction", reason)

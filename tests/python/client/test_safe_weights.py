@@ -145,7 +145,7 @@ def test_the_memory_of_a_fold_counts_for_its_push():
 
 @pytest.mark.parametrize("moment", ["5 1", "7 1", "8 1", "8 2", "8 4", "10 1", "12 1", "12 3"])
 def test_a_kill_in_each_phase_of_a_snapshot_loses_nothing(tmp_path, moment):
-    """Each snapshot has four long writes, and its record follows. The third reuses the first's slot."""
+    """A snapshot is four long writes and a record. The third has the slot of the first."""
     library = Path(binary()).parent / "tests/libhanging_disk.so"
     variables = preload(library) | {"GRADFOLD_TEST_KILL_AT": moment}
     last = (int(moment.split()[0]) - 1) // 4 * SNAPSHOT_STEPS + 20

@@ -1,6 +1,7 @@
 # Tests _cli/processes.py, channel.py, report.py, server_process.py.
 # Tests _cli/worker.py, worker_command.py, worker_server.py, leftovers.py, job_directory.py,
-# _cli/__init__.py, arguments.py, _cli/errors.py, seeds.py, loaders.py, sitecustomize.py,
+# _cli/__init__.py, arguments.py, _cli/errors.py, sitecustomize.py,
+# _gradfold_startup/seeds.py, _gradfold_startup/loaders.py,
 # _util/env.py, worker_report.c, job_options.py.
 """`gradfold worker`: its server, its processes, its seeds and its exit status.
 

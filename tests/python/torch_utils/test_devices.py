@@ -1,4 +1,4 @@
-# Tests devices.py.
+# Tests _torch_utils/devices.py.
 """Devices whose tensors have no memory are refused."""
 
 import pytest
