@@ -13,7 +13,7 @@ enum {
     PIECE_BYTES_MIN = 64 << 10,
     PIECE_GROWTH_MAX = 4, /* a small piece may have passed only because the link has a buffer */
     PIECE_NODES_MAX = 1024,
-    QUEUE_BYTES_MAX = 32 << 20, /* the usual part of an upload to a bucket */
+    QUEUE_BYTES_MAX = 16 << 20,
     EXTRA_PIECE_PAUSE_S = 2,
     EXTRA_PIECES_MAX = 30
 };

@@ -4,6 +4,7 @@
 import os
 import signal
 import subprocess
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -11,7 +12,7 @@ import tensor_file
 from harness import checked_server
 from proxy import Proxy
 from server import wait_until
-from tool import INTERRUPTED, SECONDS, binary
+from tool import FAILED, INTERRUPTED, SECONDS, binary
 
 import gradfold
 from gradfold import Node
@@ -167,3 +168,25 @@ def test_an_import_begins_again_and_its_training_survives_a_restart(server, clie
         finish(start(server, "export", "--force", job, file))
     finish(start(server, "export", "--weights-only", "new", file.with_name("plain")))
     np.testing.assert_equal(values_in(file.with_name("plain")), model)
+
+
+def test_a_damaged_job_gives_its_intact_version_or_the_reason(server, client, file, tmp_path):
+    first, change = ({"w": np.arange(1 << 16, dtype="f4") + offset} for offset in (0.25, 0.5))
+
+    def damage(model):
+        server.kill()
+        for path in filter(Path.is_file, (tmp_path / "state").iterdir()):
+            values = model["w"][:100].tobytes()
+            if values in path.read_bytes():
+                path.write_bytes(path.read_bytes().replace(values, bytes(len(values))))
+        server.start()
+
+    client.create_job("job", first, 1, initial=first)
+    for model in change, {"w": -first["w"]}:
+        client.push_pull("job", None, 0, None, model)
+    damage(change)
+    finish(start(server, "export", "job", file))
+    np.testing.assert_equal(values_in(file), first)
+    damage(first)
+    said = finish(start(server, "export", "--force", "job", file), FAILED)
+    assert "no version of its weights is intact" in said
