@@ -12,6 +12,7 @@ constexpr uint64_t LARGE_LIMIT_BYTES = 1 << 30;
 constexpr uint64_t RECORD_SHARE = 64;
 constexpr uint64_t ROUND_RECORD_BYTES = 1024; /* of a push without terms, and of its round */
 constexpr uint64_t RETRY_SNAPSHOT_MS = 1000;
+constexpr uint64_t LOG_ROOM_BYTES = 4 << 20; /* for a store's log to grow, and to be compacted */
 
 /* A part keeps this between its snapshots, because a record lives until the next step. */
 struct snapshot {
@@ -25,17 +26,45 @@ struct snapshot {
 
 /* -- Sizes -- */
 
+static bool has_snapshots(const struct core *core, const struct part *part)
+{
+    return part->rules.holds_weights && is_recorded(core, part);
+}
+
+static uint64_t quorum_bytes(const struct part *part)
+{
+    return part->planned_bytes / part->rules.world_size * part->rules.quorum;
+}
+
+/* Each part needs room for a whole round. Otherwise unfinished rounds of several parts could fill
+ * the store, and wait for each other for ever. */
+static uint64_t unpromised_room(const struct core *core)
+{
+    uint64_t room = left_of(core->store_room, LOG_ROOM_BYTES);
+    list_each (link, &core->parts) {
+        const struct part *part = list_entry(link, struct part, link);
+        if (!has_snapshots(core, part) || part->is_damaged)
+            continue;
+        const uint64_t stored = part->logged_bytes + round_open(part)->bytes;
+        room = left_of(room, left_of(quorum_bytes(part), stored));
+    }
+    return room;
+}
+
 enum code snapshots_admit(const struct core *core, const struct part *part, struct error *error)
 {
-    const uint64_t round_bytes = part->planned_bytes / part->rules.world_size * part->rules.quorum;
-    const uint64_t needed = 2 * part->grads_bytes + round_bytes;
-    if (!part->rules.holds_weights || !is_recorded(core, part) || needed <= core->store_room)
+    if (!has_snapshots(core, part))
+        return CODE_OK;
+    const uint64_t needed = 2 * part->grads_bytes + quorum_bytes(part);
+    const uint64_t room = unpromised_room(core);
+    if (needed <= room)
         return CODE_OK;
     return error_set(error, CODE_RESOURCE_EXHAUSTED,
                      "the job needs %" PRIu64 " bytes (%" PRIu64 " MiB) of disk for two copies of "
                      "its weights and the pushes of a round, and %" PRIu64
-                     " are free in the server's state directory (--state-dir)",
-                     needed, (needed + (1 << 20) - 1) >> 20, core->store_room);
+                     " are free in the server's state directory (--state-dir), besides what its "
+                     "log and other jobs need",
+                     needed, (needed + (1 << 20) - 1) >> 20, room);
 }
 
 uint64_t snapshots_log_bytes(const struct part *part)

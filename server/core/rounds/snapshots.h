@@ -14,7 +14,8 @@
 
 #include "core/rounds/round.h"
 
-/* Returns CODE_RESOURCE_EXHAUSTED if the store has no room for two snapshots and a round. */
+/* Returns CODE_RESOURCE_EXHAUSTED if the store has no room for two snapshots and a round, besides
+ * its log and a round of each other part with weights. */
 MUST_USE enum code snapshots_admit(const struct core *core, const struct part *part,
                                    struct error *error);
 
