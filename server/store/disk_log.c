@@ -44,7 +44,8 @@ static uint64_t span_hash(const struct disk_span *span, uint64_t seed)
 }
 
 /* The span that begins at `start`, without its hashes. */
-static struct disk_span span_at(const unsigned char *start, const unsigned char *end)
+static struct disk_span span_at(const struct disk_log *log, const unsigned char *start,
+                                const unsigned char *end)
 {
     struct disk_span span = {.bytes = 0};
     while (start + span.bytes < end) {
@@ -57,16 +58,18 @@ static struct disk_span span_at(const unsigned char *start, const unsigned char 
         span.bytes += entry->bytes;
         if (entry->kind == RECORD_PART) /* the job can be named even if later entries are damaged */
             break;
+        if (entry->kind == RECORD_SUMS && log->has_round_spans)
+            break;
     }
     return span;
 }
 
-uint64_t disk_log_batch_bytes(const void *entries, uint64_t bytes)
+uint64_t disk_log_batch_bytes(const struct disk_log *log, const void *entries, uint64_t bytes)
 {
     const unsigned char *start = entries;
     uint64_t spans = 0;
     for (uint64_t done = 0; done < bytes; spans++)
-        done += span_at(start + done, start + bytes).bytes;
+        done += span_at(log, start + done, start + bytes).bytes;
     return sizeof(struct disk_batch) + bytes + spans * sizeof(struct disk_span);
 }
 
@@ -78,7 +81,8 @@ int disk_log_create(struct disk_log *log, struct disk *disk, const struct state_
     struct state_log_head head = {.end = 0}; /* another thread may change copy->head->end now */
     memcpy(&head, copy->head, offsetof(struct state_log_head, end));
     memcpy(head.version, copy->head->version, sizeof head.version);
-    *log = (struct disk_log){.end = DISK_BLOCK, .is_lazy = is_lazy};
+    *log = (struct disk_log){
+        .end = DISK_BLOCK, .is_lazy = is_lazy, .has_round_spans = state_log_takes_snapshots(copy)};
     int error = disk_create_log(disk);
     return error != 0 ? error : disk_write(disk, DISK_NEW_LOG, 0, &head, sizeof head);
 }
@@ -127,11 +131,13 @@ static struct disk_batch confirmation_of(const struct disk_batch *batch, uint64_
 
 /* A short batch takes one write, which can include its confirmation. Of a long one, the head is
  * written last. */
-static int write_batch(struct disk *disk, enum disk_file file, uint64_t at, uint64_t seed,
-                       const struct disk_batch *batch, const unsigned char *entries, bool confirms)
+static int write_batch(const struct disk_log *log, struct disk *disk, enum disk_file file,
+                       uint64_t seed, const struct disk_batch *batch, const unsigned char *entries,
+                       bool confirms)
 {
     unsigned char joined[SHORT_BYTES + sizeof *batch];
-    const bool is_short = disk_log_batch_bytes(entries, batch->bytes) <= SHORT_BYTES;
+    const uint64_t at = log->end;
+    const bool is_short = disk_log_batch_bytes(log, entries, batch->bytes) <= SHORT_BYTES;
     uint64_t joined_at = at, joined_bytes = 0;
     int error = 0;
     if (is_short) {
@@ -143,7 +149,7 @@ static int write_batch(struct disk *disk, enum disk_file file, uint64_t at, uint
         joined_at += sizeof *batch + batch->bytes;
     }
     for (uint64_t done = 0; done < batch->bytes && error == 0;) {
-        struct disk_span span = span_at(entries + done, entries + batch->bytes);
+        struct disk_span span = span_at(log, entries + done, entries + batch->bytes);
         span.entries_hash =
             span.bytes == batch->bytes ? batch->entries_hash : xxh3(entries + done, span.bytes, 0);
         span.hash = span_hash(&span, seed);
@@ -186,10 +192,10 @@ int disk_log_append(struct disk_log *log, struct disk *disk, enum disk_file file
                                .bytes = bytes,
                                .entries_hash = xxh3(entries, bytes, 0)};
     batch.hash = batch_hash(&batch, seed);
-    const uint64_t batch_bytes = whole_blocks(disk_log_batch_bytes(entries, bytes));
+    const uint64_t batch_bytes = whole_blocks(disk_log_batch_bytes(log, entries, bytes));
     const bool confirms_at_once = log->is_lazy && batch_bytes <= SHORT_BYTES &&
                                   disk_log_fits(log, batch_bytes + sizeof batch);
-    int error = write_batch(disk, file, log->end, seed, &batch, entries, confirms_at_once);
+    int error = write_batch(log, disk, file, seed, &batch, entries, confirms_at_once);
     if (error != 0)
         return error;
     if (disk_sync(disk, file) != 0)
@@ -211,6 +217,7 @@ static enum code read_failure(int code, struct error *error)
 
 /* The functions that take it return 0, an errno, or ENODATA if the bytes are not valid. */
 struct log_reading {
+    const struct disk_log *log;
     struct disk *disk;
     uint64_t file_bytes;
     struct state_log *copy;
@@ -262,7 +269,7 @@ static int read_valid_batches(struct log_reading *r)
         if (error != 0)
             return error;
         r->safe_blocks = batch.safe_blocks;
-        r->at += whole_blocks(disk_log_batch_bytes(entries, batch.bytes));
+        r->at += whole_blocks(disk_log_batch_bytes(r->log, entries, batch.bytes));
     }
 }
 
@@ -343,8 +350,11 @@ static int read_all_batches(struct log_reading *r, struct disk_log_faults *fault
 enum code disk_log_read(struct disk_log *log, struct disk *disk, struct state_log *copy,
                         uint64_t room, struct disk_log_faults *faults, struct error *error)
 {
-    struct log_reading r = {
-        .disk = disk, .file_bytes = disk_bytes(disk, DISK_LOG), .copy = copy, .at = DISK_BLOCK};
+    struct log_reading r = {.log = log,
+                            .disk = disk,
+                            .file_bytes = disk_bytes(disk, DISK_LOG),
+                            .copy = copy,
+                            .at = DISK_BLOCK};
     *faults = (struct disk_log_faults){.dropped = false};
     /* A server with more address space may have written the file. */
     if (state_log_create(copy, MAX(room, MIN(r.file_bytes, STATE_LOG_BYTES_MAX)), error) != CODE_OK)
@@ -360,8 +370,11 @@ enum code disk_log_read(struct disk_log *log, struct disk *disk, struct state_lo
         return read_failure(failure, error);
     if (state_log_accept_head(copy, error) != CODE_OK)
         return error->code;
+    *log = (struct disk_log){.zeroed = r.file_bytes,
+                             .has_round_spans = state_log_takes_snapshots(copy)};
     failure = read_all_batches(&r, faults);
-    *log = (struct disk_log){
-        .end = r.at, .zeroed = r.file_bytes, .batches = r.batches, .safe_blocks = r.safe_blocks};
+    log->end = r.at;
+    log->batches = r.batches;
+    log->safe_blocks = r.safe_blocks;
     return failure == 0 ? CODE_OK : read_failure(failure, error);
 }

@@ -30,6 +30,9 @@ struct disk_log {
     uint32_t batches;     /* number of batches in the file */
     uint32_t safe_blocks; /* the last sync has made the file at least so long */
     bool is_lazy;         /* the file must survive only the end of the process: see disk_open() */
+    /* From format 12 on, a span ends with its round. A compacted log is one batch, and damage of a
+     * push there must not cost the snapshot before it. */
+    bool has_round_spans;
 };
 
 /* Begins a new log with the head of the copy in memory. Returns 0 or an errno. */
@@ -37,7 +40,7 @@ MUST_USE int disk_log_create(struct disk_log *log, struct disk *disk, const stru
                              bool is_lazy);
 
 /* The size of a batch with these entries, for disk_log_reserve() and disk_log_fits(). */
-uint64_t disk_log_batch_bytes(const void *entries, uint64_t bytes);
+uint64_t disk_log_batch_bytes(const struct disk_log *log, const void *entries, uint64_t bytes);
 
 /* Zeros the file in advance, because a sync is slow while a file grows, and so that a full disk has
  * room for some more batches. ahead: how much behind a batch of `bytes`. Returns 0 or an errno.

@@ -35,6 +35,8 @@
  *                             that is used up, nobody gets a reply until there is space
  *   any  another error        the process must end: what a disk has after a failed sync can only
  *                             be found out by reading it again
+ *   any  the log is replaced  `tensors` is another server's now. So a snapshot fails, and no space
+ *                             goes back to the file system
  *   any  a file is damaged    the restart checks all bodies, deletes the parts that are damaged
  *                             from the log, and begins again. But held weights stay: see
  *                             core/rounds/damage.h */
@@ -722,7 +724,8 @@ static void take_piece(struct disk_store *w, struct disk_body *body, struct disk
 
 static void trim_bodies(struct disk_store *w)
 {
-    disk_trim(w->disk, DISK_TENSORS, ranges_end(&w->ranges));
+    if (!disk_log_is_replaced(w->disk))
+        disk_trim(w->disk, DISK_TENSORS, ranges_end(&w->ranges));
 }
 
 /* Sweeps come first, because a new slot may need their space. */
@@ -825,12 +828,12 @@ static int run_batch(struct disk_task *task)
 {
     struct disk_store *w = task->store;
     const enum disk_file file = task->compacts ? DISK_NEW_LOG : DISK_LOG;
-    const uint64_t batch_bytes = disk_log_batch_bytes(task->data, task->bytes);
     int error = 0;
     if (task->has_bodies && disk_sync(w->disk, DISK_TENSORS) != 0)
         return EIO;
     if (task->compacts)
         error = disk_log_create(&w->log, w->disk, &w->copy, w->store.lazy);
+    const uint64_t batch_bytes = disk_log_batch_bytes(&w->log, task->data, task->bytes);
     if (error == 0)
         error = disk_log_reserve(&w->log, w->disk, file, batch_bytes, w->sizes.ahead);
     task->almost_full = is_full(error) && disk_log_fits(&w->log, batch_bytes);
@@ -914,7 +917,8 @@ void disk_task_run(struct disk_task *task)
         disk_allocate(w->disk, DISK_TENSORS, task->at, task->bytes);
         break;
     case TASK_PUNCH:
-        disk_punch(w->disk, DISK_TENSORS, task->at, task->bytes);
+        if (!disk_log_is_replaced(w->disk))
+            disk_punch(w->disk, DISK_TENSORS, task->at, task->bytes);
         break;
     }
 }
@@ -930,6 +934,8 @@ static void release_bodies(struct disk_store *w, uint64_t batch)
         if (body->over_after > batch)
             break;
         list_remove(link);
+        if (body->owner != 0) /* after a snapshot, a small disk has the most room for a new log */
+            w->compact_early_at = 0;
         if (body->copy != nullptr) { /* the next snapshot has waited for this slot */
             list_append(&w->queue, link);
         } else if (body->owner == 0) {
@@ -975,7 +981,7 @@ enum disk_news disk_store_end_task(struct store *store, struct disk_task *task)
         return DISK_BROKEN;
     body->stored.hash += task->hash; /* the order of the additions does not matter */
     body->running--;
-    if (task->error != 0) {
+    if (task->error != 0 || (body->is_snapshot && disk_log_is_replaced(w->disk))) {
         body->full = true;
         list_remove(&body->list);
     }

@@ -1,4 +1,4 @@
-# Tests snapshots.c, damage.c, ranges.c, disk_store.c, state_log.c, store.c.
+# Tests snapshots.c, damage.c, ranges.c, disk_log.c, disk_store.c, state_log.c, store.c.
 """The only copy of a model survives small and full disks, kills, damage and a second server."""
 
 import contextlib
@@ -120,6 +120,35 @@ def test_a_job_without_room_for_two_snapshots_is_refused(disk):
         create(client, "second")
 
 
+def test_a_job_trains_in_the_least_room_that_is_accepted():
+    with (
+        contextlib.closing(SmallDisk("tmpfs", "16M")) as disk,
+        disk.enter(Server("--state-dir", disk.state_dir)) as server,
+        connect(server) as client,
+    ):
+        disk.fill()
+        for size in range(os.path.getsize(disk.filler) - 2 * MODEL_BYTES, 0, -(1 << 16)):
+            os.truncate(disk.filler, size)
+            with contextlib.suppress(gradfold.ResourceExhausted):
+                create(client)
+                break
+        train(client, 1, 1500)  # without compactions, the log would fill that room thrice
+        assert right_version(client) == 1500
+
+
+def test_two_jobs_are_not_promised_the_same_room_for_their_rounds():
+    """The second pushes of their rounds would not fit, once each job had stored its first one."""
+    with (
+        contextlib.closing(SmallDisk("tmpfs", "30M")) as disk,
+        disk.enter(Server("--state-dir", disk.state_dir)) as server,
+        connect(server) as client,
+    ):
+        nodes = [Node("d", (MODEL_BYTES // 4,))]
+        client.create_job("first", nodes, 2, initial={})
+        with pytest.raises(gradfold.ResourceExhausted, match="other jobs need"):
+            client.create_job("second", nodes, 2, initial={})
+
+
 def test_the_directory_is_bounded_and_a_deletion_empties_it(tmp_path):
     with Server("--state-dir", tmp_path, "--no-sync") as server, connect(server) as client:
         create(client)
@@ -231,6 +260,22 @@ def test_a_bad_bit_in_a_push_keeps_the_version_before_it(trained, tmp_path):
         train(client, last + 1, last + 1)
 
 
+def test_a_bad_bit_in_a_compacted_log_keeps_the_version_before_it(tmp_path):
+    changes = np.arange(1000, 1050, dtype=np.float32).reshape(
+        10, 5
+    )  # so small that the log has them
+    with Server("--state-dir", tmp_path) as server, connect(server) as client:
+        create(client)
+        for version, change in enumerate(changes, 1):
+            client.push("model", version, 0, 0, {"d": change}, final=True)
+    flip(tmp_path / "log", (tmp_path / "log").read_bytes().index(changes[7].tobytes()))
+    with Server("--state-dir", tmp_path) as server, connect(server) as client:
+        weights = client.pull("model")
+        assert weights.round == 7
+        assert (weights["t"] == FIRST).all()
+        assert (weights["d"] == changes[:7].sum(0)).all()
+
+
 def test_a_damaged_snapshot_keeps_the_name(tmp_path):
     with Server("--state-dir", tmp_path) as server, connect(server) as client:
         create(client)
@@ -323,3 +368,15 @@ def test_a_server_whose_log_was_replaced_acknowledges_nothing(tmp_path):
         with connect(server) as reader:
             assert right_version(reader) == 2
     assert files == [(tmp_path / "a" / name).read_bytes() for name in ("log", "tensors")]
+
+
+def test_a_deletion_on_a_replaced_server_leaves_the_files_of_its_successor(tmp_path):
+    with Server("--state-dir", tmp_path) as first, connect(first) as stray:
+        create(stray)
+        (tmp_path / "lock").unlink()  # as if the file system did not share its locks
+        with Server("--state-dir", tmp_path) as second, connect(second) as client:
+            train(client, 1, 3)
+            stray.delete_job("model")
+            first.stop()
+            second.restart()
+            assert right_version(client) == 3
