@@ -310,14 +310,22 @@ static bool body_is_written(const struct disk_body *body)
     return body->running == 0 && (body->begun == body->length || body->full);
 }
 
+/* A snapshot frees bodies in the log only through a compaction, which needs space itself. So they
+ * may take only a small share of the disk's room. */
+static bool log_takes_bodies(const struct disk_store *w)
+{
+    const uint64_t end = w->copy.head->end;
+    return end < w->sizes.log_bodies_max &&
+           (list_empty(&w->slots) || w->free_bytes / 16 > end + w->sizes.ahead);
+}
+
 /* Gives the peer's body a range of the file. Returns NULL if the body needs none, because it is not
  * recorded or goes to the log. Without memory, returns NULL and notes that the push is refused. */
 static struct disk_body *begin_body(struct disk_store *w, struct peer *peer)
 {
     uint64_t length;
     const unsigned char *data = body_staging(&peer->intake, &length);
-    const bool log_has_room =
-        w->copy.head->end < w->sizes.log_bodies_max && !peer->intake.check.is_kept_long;
+    const bool log_has_room = log_takes_bodies(w) && !peer->intake.check.is_kept_long;
     if (peer->intake.check.unrecorded || w->store.is_lost || length <= PUSH_INLINE_BYTES ||
         (length < w->sizes.body_min && log_has_room))
         return NULL;
@@ -393,7 +401,7 @@ static struct disk_body *begin_snapshot(struct disk_store *w, const struct sums_
 static struct stored_body *begin_copy(struct disk_store *w, struct sums_copy *copy,
                                       const unsigned char *data, uint64_t bytes)
 {
-    if (bytes == 0 || (bytes < w->sizes.body_min && copy->pin == nullptr))
+    if (bytes == 0 || (bytes < w->sizes.body_min && copy->snapshot_of == 0))
         return NULL;
     struct disk_body *body = copy->snapshot_of != 0 ? begin_snapshot(w, copy) : body_new(w, bytes);
     copy->failed |= body == NULL;

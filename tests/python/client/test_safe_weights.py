@@ -136,6 +136,21 @@ def test_a_job_trains_in_the_least_room_that_is_accepted():
         assert right_version(client) == 1500
 
 
+def test_small_pushes_leave_room_for_a_compaction_of_the_log():
+    ones = {"d": np.ones(12_000, np.float32)}
+    with (
+        contextlib.closing(SmallDisk("tmpfs", "6M")) as disk,
+        disk.enter(Server("--state-dir", disk.state_dir)) as server,
+        connect(server) as client,
+    ):
+        client.create_job("small", [Node("d", (12_000,))], 8, initial={})
+        server.restart()
+        for version in range(1, 151):
+            for worker in range(8):
+                client.push("small", version, worker, 0, ones, final=True)
+        assert (client.pull("small")["d"] == 1200).all()
+
+
 def test_two_jobs_are_not_promised_the_same_room_for_their_rounds():
     """The second pushes of their rounds would not fit, once each job had stored its first one."""
     with (
