@@ -9,7 +9,8 @@ enum {
 };
 
 struct failed_push {
-    struct list entry; /* in client.failed_pushes, the oldest first */
+    struct list entry;      /* in client.failed_pushes, the oldest first */
+    atomic_uint references; /* the handle's, and the operation's until the program has the error */
     struct push_identity identity;
     uint64_t content; /* push_hash_content() */
     uint64_t job_id;  /* 0: the handle did not know the job yet */
@@ -24,10 +25,16 @@ static struct failed_push *failed_push_in(struct list *entry)
     return list_entry(entry, struct failed_push, entry);
 }
 
+void failed_push_release(struct failed_push *failed)
+{
+    if (failed != nullptr && atomic_fetch_sub(&failed->references, 1) == 1)
+        free(failed);
+}
+
 static void failed_push_forget(struct failed_push *failed)
 {
     list_remove(&failed->entry);
-    free(failed);
+    failed_push_release(failed);
 }
 
 static bool is_of_same_worker(const struct failed_push *failed, const struct request *push)
@@ -67,7 +74,7 @@ static void pass_over(gf_client *client, const struct request *push)
     for (struct list *entry = client->failed_pushes.prev; entry != &client->failed_pushes;) {
         struct failed_push *failed = failed_push_in(entry);
         entry = entry->prev;
-        if (is_of_same_worker(failed, push))
+        if (is_of_same_worker(failed, push) && atomic_load(&failed->references) == 1)
             failed->is_passed = true;
         if (!failed->is_passed)
             continue;
@@ -89,21 +96,22 @@ void failed_pushes_match(gf_client *client, struct request *push)
     failed_push_forget(failed);
 }
 
-bool failed_pushes_add(gf_client *client, const struct request *push)
+struct failed_push *failed_pushes_add(gf_client *client, const struct request *push)
 {
     const Gradfold__V1__Push *message = push_message(push);
     const struct job_address address = push_address(push);
     struct failed_push *failed = malloc(sizeof *failed + job_address_text_bytes(address));
-    if (failed == NULL)
-        return false;
-    *failed = (struct failed_push){.identity = push_identity(push),
+    if (failed == nullptr)
+        return nullptr;
+    *failed = (struct failed_push){.references = 2,
+                                   .identity = push_identity(push),
                                    .content = push_hash_content(push),
                                    .job_id = push_job_id(push),
                                    .round = message->round,
                                    .worker = message->worker,
                                    .address = job_address_copy(address, (char *)(failed + 1))};
     list_append(&client->failed_pushes, &failed->entry);
-    return true;
+    return failed;
 }
 
 void failed_pushes_free(gf_client *client)

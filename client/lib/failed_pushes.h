@@ -4,8 +4,8 @@
  * sequence. The server then sees a repetition.
  *
  * Several asynchronous pushes can fail together, and their retries can come in any order. A push
- * that repeats none of them shows that the program has moved on. From then on, only the sequence of
- * a failed push names it. Hold the lock for all functions. */
+ * that repeats none of them shows that the program has moved on from those whose errors it has got.
+ * From then on, only the sequence of such a push names it. Hold the lock for failed_pushes_*(). */
 #pragma once
 
 #include "lib/client.h"
@@ -13,8 +13,12 @@
 /* Call it before the submission of a push of the program. */
 void failed_pushes_match(gf_client *client, struct request *push);
 
-/* The operation of the push has failed. Its tensors must still be valid. Returns false without
- * memory. */
-bool failed_pushes_add(gf_client *client, const struct request *push);
+/* The operation of the push has failed. Its tensors must still be valid. Returns a reference, or
+ * NULL without memory. */
+struct failed_push *failed_pushes_add(gf_client *client, const struct request *push);
+
+/* Call it when the program has got the error, or has freed the operation. NULL is allowed, and the
+ * handle may be closed. */
+void failed_push_release(struct failed_push *failed);
 
 void failed_pushes_free(gf_client *client);

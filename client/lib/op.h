@@ -37,13 +37,14 @@ struct gf_op {
     uint64_t ended_ms;    /* when the last request ended, by clock_now_ms() */
     struct request *push;
     struct request *pull;
-    struct spare *spare;              /* has the tensors of the push; NULL: none */
-    struct lent_ranges *lent;         /* the bytes of buffers that the push reads; NULL: none */
-    struct request *other;            /* the request of a call without tensors */
-    const struct op_watcher *watcher; /* NULL: none */
-    void *watched;                    /* belongs to the watcher */
-    const struct op_plan *plan;       /* in place of the requests above; NULL: none */
-    void *planned;                    /* belongs to the plan */
+    struct spare *spare;                /* has the tensors of the push; NULL: none */
+    struct lent_ranges *lent;           /* the bytes of buffers that the push reads; NULL: none */
+    struct request *other;              /* the request of a call without tensors */
+    const struct op_watcher *watcher;   /* NULL: none */
+    void *watched;                      /* belongs to the watcher */
+    struct failed_push *_Atomic failed; /* likewise */
+    const struct op_plan *plan;         /* in place of the requests above; NULL: none */
+    void *planned;                      /* belongs to the plan */
 };
 
 /* The owner may free the operation at once. Hold the lock. */

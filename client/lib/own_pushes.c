@@ -282,7 +282,8 @@ static void own_pushes_note_failure(gf_op *op)
         op->push->outcome.code != GF_OK || (op->pull != NULL && op->pull->outcome.code != GF_OK);
     if (!has_failed)
         return;
-    if (!failed_pushes_add(op->client, op->push))
+    op->failed = failed_pushes_add(op->client, op->push);
+    if (op->failed == nullptr)
         report(&op->push->outcome, GF_CLIENT_NO_MEMORY,
                "no memory to remember a failed push. Repeat it only with the sequence %" PRIu64,
                push_message(op->push)->sequence);
@@ -293,11 +294,13 @@ static void own_pushes_note_seen(gf_op *op)
     struct earlier_push *earlier = op->watched;
     if (earlier != NULL)
         atomic_store(&earlier->is_seen, true);
+    failed_push_release(atomic_exchange(&op->failed, nullptr));
 }
 
 static void own_pushes_release(gf_op *op)
 {
     earlier_push_release(op->watched);
+    failed_push_release(op->failed);
 }
 
 const struct op_watcher own_pushes_watcher = {.begin = own_pushes_begin,

@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 
 import numpy as np
 import pytest
@@ -142,6 +143,45 @@ def test_a_different_push_after_a_failure_is_new_and_so_is_the_next(client, prox
     push(worker, job, {"w": np.full(1, 10, np.float32)})
     push(worker, job)
     assert weight(client, job) == 12
+
+
+def test_a_push_before_the_program_has_the_error_does_not_end_the_retry(client, proxied, name):
+    proxy, worker = proxied
+    job = create(worker, name)
+    proxy.is_deaf = True
+    first = worker.push_async(job, None, 0, None, ONE, final=True, timeout=0.2)
+    wait_until(lambda: first.done and weight(client, job) == 1, "the timeout")
+    proxy.is_deaf = False
+    proxy.cut_all()
+    push(worker, job, {"w": np.full(1, 10, np.float32)})
+    with pytest.raises(gradfold.DeadlineExceeded):
+        first.wait()
+    with contextlib.suppress(gradfold.StaleRound):  # the server may have forgotten that round
+        push(worker, job)
+    assert weight(client, job) == 11
+
+
+@pytest.mark.parametrize("pulls", [False, True])
+def test_a_push_that_has_counted_does_not_raise_the_error_of_a_dropped_one(
+    client, proxied, name, pulls
+):
+    proxy, worker = proxied
+    job = create(worker, name)
+    proxy.is_deaf = True
+    worker.push_async(job, None, 1, None, {"w": np.zeros(1, np.float32)}, final=True, timeout=0.1)
+
+    def recover():
+        proxy.is_deaf = False
+        proxy.cut_all()
+
+    timer = threading.Timer(0.3, recover)
+    timer.start()
+    call = worker.push_pull if pulls else worker.push
+    with pytest.raises(gradfold.DeadlineExceeded, match="an earlier push"):
+        for counted in range(2):
+            call(job, None, 0, None, ONE, final=True)
+    timer.join()
+    assert weight(client, job) == counted
 
 
 def test_a_push_of_another_worker_does_not_end_the_retry(client, proxied, name):
