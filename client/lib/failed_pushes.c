@@ -16,6 +16,7 @@ struct failed_push {
     uint64_t job_id;  /* 0: the handle did not know the job yet */
     uint64_t round;
     uint32_t worker;
+    atomic_bool is_silent;      /* only the pull has failed, and the program does not know that */
     bool is_passed;             /* the next push of the worker was a different one */
     struct job_address address; /* the texts lie behind this structure */
 };
@@ -29,6 +30,13 @@ void failed_push_release(struct failed_push *failed)
 {
     if (failed != nullptr && atomic_fetch_sub(&failed->references, 1) == 1)
         free(failed);
+}
+
+void failed_push_note_seen(struct failed_push *failed)
+{
+    if (failed != nullptr)
+        atomic_store(&failed->is_silent, false);
+    failed_push_release(failed);
 }
 
 static void failed_push_forget(struct failed_push *failed)
@@ -57,7 +65,7 @@ static struct failed_push *find_repeated(gf_client *client, const struct request
             continue;
         if (!is_drawn && failed->identity.sequence == message->sequence)
             return failed;
-        if (!is_drawn || failed->is_passed)
+        if (!is_drawn || failed->is_passed || atomic_load(&failed->is_silent))
             continue;
         if (content == 0)
             content = push_hash_content(push);
@@ -96,7 +104,7 @@ void failed_pushes_match(gf_client *client, struct request *push)
     failed_push_forget(failed);
 }
 
-struct failed_push *failed_pushes_add(gf_client *client, const struct request *push)
+struct failed_push *failed_pushes_add(gf_client *client, const struct request *push, bool is_silent)
 {
     const Gradfold__V1__Push *message = push_message(push);
     const struct job_address address = push_address(push);
@@ -109,6 +117,7 @@ struct failed_push *failed_pushes_add(gf_client *client, const struct request *p
                                    .job_id = push_job_id(push),
                                    .round = message->round,
                                    .worker = message->worker,
+                                   .is_silent = is_silent,
                                    .address = job_address_copy(address, (char *)(failed + 1))};
     list_append(&client->failed_pushes, &failed->entry);
     return failed;

@@ -14,11 +14,14 @@
 void failed_pushes_match(gf_client *client, struct request *push);
 
 /* The operation of the push has failed. Its tensors must still be valid. Returns a reference, or
- * NULL without memory. */
-struct failed_push *failed_pushes_add(gf_client *client, const struct request *push);
+ * NULL without memory.
+ * is_silent: the program may never learn of the failure. Until it does, an equal push is new. */
+struct failed_push *failed_pushes_add(gf_client *client, const struct request *push,
+                                      bool is_silent);
 
-/* Call it when the program has got the error, or has freed the operation. NULL is allowed, and the
- * handle may be closed. */
+/* Either ends the reference: the program has got the error, or has freed the operation without it.
+ * NULL is allowed, and the handle may be closed. */
+void failed_push_note_seen(struct failed_push *failed);
 void failed_push_release(struct failed_push *failed);
 
 void failed_pushes_free(gf_client *client);

@@ -282,7 +282,9 @@ static void own_pushes_note_failure(gf_op *op)
         op->push->outcome.code != GF_OK || (op->pull != NULL && op->pull->outcome.code != GF_OK);
     if (!has_failed)
         return;
-    op->failed = failed_pushes_add(op->client, op->push);
+    const bool is_silent =
+        op->push->outcome.code == GF_OK && op->pull->outcome.code != GF_CLIENT_CANCELLED;
+    op->failed = failed_pushes_add(op->client, op->push, is_silent);
     if (op->failed == nullptr)
         report(&op->push->outcome, GF_CLIENT_NO_MEMORY,
                "no memory to remember a failed push. Repeat it only with the sequence %" PRIu64,
@@ -294,7 +296,7 @@ static void own_pushes_note_seen(gf_op *op)
     struct earlier_push *earlier = op->watched;
     if (earlier != NULL)
         atomic_store(&earlier->is_seen, true);
-    failed_push_release(atomic_exchange(&op->failed, nullptr));
+    failed_push_note_seen(atomic_exchange(&op->failed, nullptr));
 }
 
 static void own_pushes_release(gf_op *op)

@@ -204,6 +204,20 @@ def test_push_pull_is_repeated_if_only_its_pull_has_failed(client, name, round, 
     assert (pushed.duplicate, weights.round, weights["w"][0]) == (True, 1, 2)
 
 
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_failed_pull_that_the_program_never_sees_merges_no_pushes(client, name, is_cancelled):
+    job = client.create_job(name, ONE, 2, initial={})
+    operation = client.push_pull_async(job, None, 0, None, ONE, timeout=9 if is_cancelled else 0.2)
+    client.ping()
+    if is_cancelled:
+        operation.cancel()
+    gradfold.wait_any([operation])
+    del operation
+    for worker in 1, 0:
+        pushed = client.push(job, None, worker, None, ONE, final=True)
+    assert (pushed.duplicate, pushed.round) == ((True, 1) if is_cancelled else (False, 2))
+
+
 def test_a_push_that_is_not_final_needs_a_sequence(client, name):
     job = client.create_job(name, ONE, 1)
     with pytest.raises(gradfold.InvalidArgument, match="restarted worker"):
