@@ -177,11 +177,12 @@ def test_a_push_that_has_counted_does_not_raise_the_error_of_a_dropped_one(
     timer = threading.Timer(0.3, recover)
     timer.start()
     call = worker.push_pull if pulls else worker.push
+    returned = []
     with pytest.raises(gradfold.DeadlineExceeded, match="an earlier push"):
-        for counted in range(2):
-            call(job, None, 0, None, ONE, final=True)
+        for _ in range(2):
+            returned.append(call(job, None, 0, None, ONE, final=True))
     timer.join()
-    assert weight(client, job) == counted
+    assert weight(client, job) == len(returned)
 
 
 def test_a_push_of_another_worker_does_not_end_the_retry(client, proxied, name):
