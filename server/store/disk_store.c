@@ -59,6 +59,7 @@ enum {
     PART_LISTS = 64,
     SMALL_BYTES_MAX = 64 * 1024,
     SHORT_SUMS_PIECES = 2, /* sums with fewer bytes than so many pieces are short */
+    SYNCED_PIECES = 8,     /* a snapshot with a pin is synced after so many */
     LONG_TASK_PIECES = 16  /* that one call allocates or reads */
 };
 
@@ -905,6 +906,10 @@ static void write_piece(struct disk_task *task)
     task->hash = xxh3(task->data, task->bytes, task->number);
     task->error =
         disk_write(w->disk, DISK_TENSORS, task->at, task->is_small ? aligned : task->data, bytes);
+    /* A disk's cache takes a snapshot faster than it stores it, and each push would wait for that. */
+    const bool syncs = body->piece != nullptr && (task->number + 1) % SYNCED_PIECES == 0;
+    if (task->error == 0 && syncs && disk_sync(w->disk, DISK_TENSORS) != 0)
+        task->error = EIO;
 }
 
 void disk_task_run(struct disk_task *task)
