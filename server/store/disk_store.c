@@ -43,24 +43,19 @@
 #include "store/disk_store.h"
 
 #include <errno.h>
-#include <inttypes.h>
-#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/param.h>
 
 #include "base/body_hash.h"
-#include "core/restore.h"
 #include "core/rounds/pins.h"
 #include "memory/pool.h"
-#include "store/ranges.h"
+#include "store/disk_store_internal.h"
 
 enum {
-    PART_LISTS = 64,
     SMALL_BYTES_MAX = 64 * 1024,
     SHORT_SUMS_PIECES = 2, /* sums with fewer bytes than so many pieces are short */
-    SYNCED_PIECES = 8,     /* a snapshot with a pin is synced after so many */
-    LONG_TASK_PIECES = 16  /* that one call allocates or reads */
+    SYNCED_PIECES = 8      /* a snapshot with a pin is synced after so many */
 };
 
 /* The copy of the log is in memory. Jobs reserve that for their lists, so these fit, up to 2 GiB.
@@ -79,83 +74,6 @@ struct disk_store_sizes disk_store_sizes_for(uint64_t memory_bytes)
         .log_max = MIN(memory_bytes / 3 * 2 + 2 * bodies, STATE_LOG_BYTES_MAX / 2)};
 }
 
-/* A range of the file `tensors`: a body, or the sums or residuals of a round. */
-struct disk_body {
-    struct stored_body stored; /* first: intake.stored and sums_copy.stored point here */
-    struct range range;        /* at stored.offset, with `length` in whole blocks */
-    struct list list;          /* disk_store.queue, .parts[] or .over */
-    uint64_t part;             /* id of the body's part; 0: no record names the body yet */
-    uint64_t round;
-    enum record_kind kind; /* kind of the record that names the body */
-    /* The body's memory is not aligned, and ends before its last block does. */
-    bool is_small;
-    bool is_snapshot;    /* the body is a slot, or was one until its part was deleted */
-    uint64_t over_after; /* the range is free when this batch is durable */
-
-    uint64_t owner;             /* id of the part whose slot this is; 0: it is no slot */
-    struct list of_slots;       /* disk_store.slots */
-    struct list of_unallocated; /* disk_store.unallocated */
-    uint64_t allocated;         /* bytes of the range for which tasks have taken space */
-
-    /* While the body is being written. */
-    struct peer *peer;      /* NULL: the push counts or was dropped, or these are sums */
-    struct sums_copy *copy; /* NULL: this is a body */
-    const unsigned char *data;
-    unsigned char *piece; /* in place of `data`, for the one task that reads copy->pin; owned */
-    uint64_t length;
-    uint64_t arrived; /* bytes that may be written */
-    uint64_t begun;   /* bytes of the body that were handed to write tasks */
-    unsigned running; /* number of tasks that write pieces now */
-    bool full;        /* a piece did not fit the disk */
-};
-
-struct disk_store {
-    struct store store;
-    struct disk *disk;
-    struct disk_store_sizes sizes;
-    struct state_log copy; /* the log as it is in memory */
-    struct record_progress progress;
-    bool restored;         /* the log and the core have the same state */
-    bool full;             /* the last batch did not fit the disk */
-    bool almost_full;      /* the last batch fitted, but the disk has no room for more */
-    bool refused;          /* a step has found no room since the last batch */
-    bool has_damaged_body; /* a restart cannot read a body */
-
-    struct ranges ranges;
-    struct list slots;          /* struct disk_body.of_slots */
-    struct list unallocated;    /* struct disk_body.of_unallocated: slots that need space */
-    uint64_t unallocated_bytes; /* how much they need */
-    uint64_t free_bytes;        /* of the file system, when it was last asked */
-    uint64_t over_bytes;        /* of the bodies in `over` that are no slots */
-    uint64_t unswept_bytes;     /* of the bodies that the present sweeps free */
-    bool changes_space;         /* a task allocates or punches now */
-
-    struct list queue;             /* bodies with a piece to write */
-    struct list parts[PART_LISTS]; /* bodies of accepted pushes, in this order */
-    struct list over;              /* bodies whose space is free after a batch */
-    struct list fetches;           /* struct action.link: blobs to read */
-    bool has_just_fetched;         /* reads and writes of bodies take turns */
-
-    /* Batches. A running task uses the log. */
-    struct disk_log log;
-    uint64_t taken;            /* the end of the last batch in the copy */
-    uint64_t batches;          /* number of batches that this process has begun */
-    bool writing;              /* a task writes a batch now */
-    bool compacts;             /* the next batch begins a new log */
-    uint32_t format;           /* the oldest format that allows all new records */
-    bool has_bodies;           /* the next batch names new bodies */
-    bool has_snapshot;         /* the next batch frees a slot, so it does not wait for a reply */
-    uint64_t deleting_batch;   /* the last one that deletes a part */
-    bool can_shrink;           /* a round was closed or a part deleted since the last compaction */
-    uint64_t compact_at;       /* length of the file at which the log is compacted */
-    uint64_t compact_early_at; /* replaces compact_at if the disk has little space */
-};
-
-static struct disk_store *on_disk(struct store *store)
-{
-    return list_entry(store, struct disk_store, store);
-}
-
 bool disk_store_has_room(struct store *store, uint64_t bytes)
 {
     struct disk_store *w = on_disk(store);
@@ -171,130 +89,6 @@ const char *disk_store_why_full(struct store *store)
                                      : "the write-ahead log has reached its limit, which grows "
                                        "with GRADFOLDD_MEMORY; jobs can use fewer and "
                                        "larger pushes, or a lower retain_rounds";
-}
-
-/* -- Space for bodies -- */
-
-/* Records lend a body as const, because the core must not change it. NULL is allowed. */
-static struct disk_body *disk_body_of(const struct stored_body *stored)
-{
-    return (struct disk_body *)(uintptr_t)stored;
-}
-
-static void place_body(struct disk_store *w, struct disk_body *body)
-{
-    ranges_place(&w->ranges, &body->range);
-    body->stored.offset = body->range.offset;
-}
-
-static void end_slot(struct disk_store *w, struct disk_body *body)
-{
-    if (!list_empty(&body->of_unallocated))
-        w->unallocated_bytes -= body->range.bytes - body->allocated;
-    list_remove(&body->of_unallocated);
-    list_remove(&body->of_slots);
-    body->owner = 0;
-}
-
-static void free_body(struct disk_store *w, struct disk_body *body)
-{
-    end_slot(w, body);
-    ranges_remove(&w->ranges, &body->range);
-    list_remove(&body->list);
-    free(body->piece);
-    free(body);
-}
-
-/* Does the disk have less room than the file is long? Then gaps do not stay in the file for later
- * bodies: a client could fill the disk with gaps that no body fits. */
-static bool space_is_short(struct disk_store *w)
-{
-    w->free_bytes = disk_free_bytes(w->disk);
-    return w->free_bytes < disk_bytes(w->disk, DISK_TENSORS);
-}
-
-/* The body is obsolete. sweeps: its space goes back to the file system. */
-static void release_body(struct disk_store *w, struct disk_body *body, bool sweeps)
-{
-    if (sweeps) {
-        ranges_sweep(&w->ranges, body->range.offset, body->range.bytes);
-        w->unswept_bytes += body->range.bytes;
-    }
-    free_body(w, body);
-}
-
-static void sweep_file(struct disk_store *w)
-{
-    ranges_sweep(&w->ranges, 0, disk_bytes(w->disk, DISK_TENSORS));
-}
-
-uint64_t disk_store_room(struct store *store, bool measures)
-{
-    struct disk_store *w = on_disk(store);
-    if (measures)
-        w->free_bytes = disk_free_bytes(w->disk);
-    if (w->free_bytes == UINT64_MAX)
-        return 0;
-    const uint64_t bytes = w->free_bytes + w->over_bytes + w->unswept_bytes;
-    return bytes > w->unallocated_bytes ? bytes - w->unallocated_bytes : 1;
-}
-
-static struct disk_body *body_new(const struct disk_store *w, uint64_t length)
-{
-    struct disk_body *body = calloc(1, sizeof *body);
-    if (body == NULL)
-        return NULL;
-    list_init(&body->range.place);
-    list_init(&body->of_slots);
-    list_init(&body->of_unallocated);
-    list_init(&body->list);
-    body->length = length;
-    body->is_small = length < w->sizes.body_min;
-    body->range.bytes = roundup(length, w->sizes.block);
-    return body;
-}
-
-/* -- Slots -- */
-
-static bool disk_has_space(struct disk_store *w, uint64_t bytes)
-{
-    const uint64_t room = disk_store_room(&w->store, true);
-    return room == 0 || room >= bytes;
-}
-
-static void begin_slot(struct disk_store *w, struct disk_body *body, uint64_t owner)
-{
-    body->owner = owner;
-    body->is_snapshot = true;
-    list_append(&w->slots, &body->of_slots);
-}
-
-/* If the disk is too full, the slot has only the space that its range has in the file already.
- * NULL: no memory. */
-static struct disk_body *slot_new(struct disk_store *w, uint64_t owner, uint64_t length)
-{
-    struct disk_body *body = body_new(w, length);
-    if (body == nullptr)
-        return nullptr;
-    w->ranges.next = &w->ranges.all; /* the first gap that fits may be an earlier server's slot */
-    place_body(w, body);
-    begin_slot(w, body, owner);
-    if (disk_has_space(w, body->range.bytes)) {
-        list_append(&w->unallocated, &body->of_unallocated);
-        w->unallocated_bytes += body->range.bytes;
-    }
-    return body;
-}
-
-/* The slot for the next snapshot. It can still be in w->over. NULL: there is no space or memory. */
-static struct disk_body *unused_slot(struct disk_store *w, uint64_t owner, uint64_t length)
-{
-    list_each (link, &w->slots) {
-        struct disk_body *body = list_entry(link, struct disk_body, of_slots);
-        if (body->owner == owner && body->part == 0 && body->copy == nullptr)
-            return body;
-    }
-    return disk_has_space(w, length) ? slot_new(w, owner, length) : nullptr;
 }
 
 /* -- Bodies that arrive -- */
@@ -330,13 +124,13 @@ static struct disk_body *begin_body(struct disk_store *w, struct peer *peer)
     if (peer->intake.check.unrecorded || w->store.is_lost || length <= PUSH_INLINE_BYTES ||
         (length < w->sizes.body_min && log_has_room))
         return NULL;
-    struct disk_body *body = body_new(w, length);
+    struct disk_body *body = space_new_body(w, length);
     peer->intake.check.not_stored = body == NULL;
     if (body == NULL)
         return NULL;
     body->peer = peer;
     body->data = data;
-    place_body(w, body);
+    space_place(w, body);
     peer->intake.stored = &body->stored;
     return body;
 }
@@ -369,7 +163,7 @@ void disk_store_forget_body(struct store *store, struct peer *peer)
         return;
     must(body->running == 0);
     peer->intake.stored = NULL;
-    release_body(w, body, space_is_short(w));
+    space_release_body(w, body, space_is_short(w));
 }
 
 /* -- Sums that cannot be folded again -- */
@@ -387,7 +181,7 @@ static struct disk_body *begin_snapshot(struct disk_store *w, const struct sums_
         return nullptr;
     if (!state_log_takes_snapshots(&w->copy) && !new_log_fits(w, &w->copy))
         return nullptr; /* all replies would wait for the space of a log with the later format */
-    struct disk_body *body = unused_slot(w, copy->snapshot_of, copy->bytes);
+    struct disk_body *body = space_unused_slot(w, copy->snapshot_of, copy->bytes);
     if (body == nullptr)
         return nullptr;
     body->stored.hash = body->arrived = body->begun = 0;
@@ -404,7 +198,8 @@ static struct stored_body *begin_copy(struct disk_store *w, struct sums_copy *co
 {
     if (bytes == 0 || (bytes < w->sizes.body_min && copy->snapshot_of == 0))
         return NULL;
-    struct disk_body *body = copy->snapshot_of != 0 ? begin_snapshot(w, copy) : body_new(w, bytes);
+    struct disk_body *body =
+        copy->snapshot_of != 0 ? begin_snapshot(w, copy) : space_new_body(w, bytes);
     copy->failed |= body == NULL;
     if (body == NULL)
         return NULL;
@@ -412,7 +207,7 @@ static struct stored_body *begin_copy(struct disk_store *w, struct sums_copy *co
     body->data = data;
     copy->unwritten++;
     if (body->owner == 0)
-        place_body(w, body);
+        space_place(w, body);
     return &body->stored;
 }
 
@@ -450,7 +245,7 @@ static void forget_copy(struct store *store, struct stored_body *stored)
     struct disk_store *w = on_disk(store);
     struct disk_body *body = disk_body_of(stored);
     if (body != nullptr && body->copy != nullptr)
-        release_body(w, body, body->is_snapshot || space_is_short(w));
+        space_release_body(w, body, body->is_snapshot || space_is_short(w));
 }
 
 void disk_store_forget_sums(struct store *store, struct stored_sums stored)
@@ -460,15 +255,6 @@ void disk_store_forget_sums(struct store *store, struct stored_sums stored)
 }
 
 /* -- Records -- */
-
-/* The body is kept until the round of the record is over. */
-static void name_body(struct disk_store *w, const struct record *record, struct disk_body *body)
-{
-    body->part = record->part;
-    body->round = record->round;
-    body->kind = record->kind;
-    list_append(&w->parts[record->part % PART_LISTS], &body->list);
-}
 
 /* Takes over the body, sums or residuals that a new record names. */
 static void take_over_body(struct disk_store *w, const struct record *record)
@@ -487,41 +273,8 @@ static void take_over_body(struct disk_store *w, const struct record *record)
     body->copy = nullptr;
     free(body->piece);
     body->piece = nullptr;
-    name_body(w, record, body);
+    space_name_body(w, record, body);
     w->has_bodies = true;
-}
-
-/* The space of the body is free when the records of this step are durable. */
-static void end_body(struct disk_store *w, struct disk_body *body)
-{
-    list_remove(&body->list);
-    body->over_after = w->batches + 1;
-    list_append(&w->over, &body->list);
-    body->part = 0;
-    w->over_bytes += body->owner == 0 ? body->range.bytes : 0;
-}
-
-/* A slot with a snapshot ends with the other bodies, and one that is being written with its copy. */
-static void end_slots(struct disk_store *w, uint64_t part)
-{
-    list_each (link, &w->slots) {
-        struct disk_body *body = list_entry(link, struct disk_body, of_slots);
-        if (body->owner != part)
-            continue;
-        end_slot(w, body);
-        if (body->part == 0 && body->copy == nullptr)
-            end_body(w, body);
-    }
-}
-
-static void note_part(struct disk_store *w, const struct record *record)
-{
-    for (unsigned i = 0; record->kind == RECORD_PART && record->snapshot_bytes > 0 && i < 2; i++)
-        slot_new(w, record->part, record->snapshot_bytes);
-    if (record->kind != RECORD_GONE)
-        return;
-    end_slots(w, record->part);
-    w->deleting_batch = w->batches + 1;
 }
 
 /* The rounds of the part before this one do not need their bodies, or only their residuals. */
@@ -534,7 +287,7 @@ static void end_bodies(struct disk_store *w, uint64_t part, uint64_t first_round
             continue;
         if (body->round >= first_round)
             continue;
-        end_body(w, body);
+        space_end_body(w, body);
     }
 }
 
@@ -544,7 +297,7 @@ static void end_pushes(struct disk_store *w, uint64_t part, uint64_t round)
     list_each (link, &w->parts[part % PART_LISTS]) {
         struct disk_body *body = list_entry(link, struct disk_body, list);
         if (body->part == part && body->round == round && body->kind == RECORD_PUSH)
-            end_body(w, body);
+            space_end_body(w, body);
     }
 }
 
@@ -554,7 +307,7 @@ static void end_blobs(struct disk_store *w, const struct record *elastic)
         struct disk_body *body = list_entry(link, struct disk_body, list);
         if (body->part == elastic->part && body->kind == RECORD_BLOB &&
             !elastic_change_keeps(&elastic->elastic, body->round))
-            end_body(w, body);
+            space_end_body(w, body);
     }
 }
 
@@ -578,7 +331,7 @@ bool disk_store_write(struct store *store, const struct list *records)
     state_log_commit(&w->copy, &room);
     list_each (link, records) {
         const struct record *record = list_entry(link, struct record, link);
-        note_part(w, record);
+        space_note_part(w, record);
         if (record_is_snapshot(record))
             end_bodies(w, record->part, record->round + 1, false);
         take_over_body(w, record);
@@ -605,8 +358,7 @@ bool disk_store_write(struct store *store, const struct list *records)
 
 /* -- Tasks -- */
 
-/* Removes the obsolete entries from the log in memory. */
-static bool compact_copy(struct disk_store *w, struct state_log *old, struct error *error)
+bool disk_store_compact(struct disk_store *w, struct state_log *old, struct error *error)
 {
     struct state_log copy;
     const uint64_t room = MAX(w->sizes.log_room, old == NULL ? 0 : old->head->end + w->sizes.ahead);
@@ -629,7 +381,7 @@ static bool compact_copy(struct disk_store *w, struct state_log *old, struct err
     return true;
 }
 
-static void postpone_compaction(struct disk_store *w, uint64_t end)
+void disk_store_postpone_compaction(struct disk_store *w, uint64_t end)
 {
     w->compact_at = end + w->sizes.compact;
     w->compact_early_at = end + end / 8 + w->sizes.ahead;
@@ -646,9 +398,9 @@ static void compact_if_due(struct disk_store *w)
     const bool is_due =
         end > MIN(w->compact_at, w->compact_early_at) || (w->refused && w->can_shrink);
     if (!is_due || disk_log_is_replaced(w->disk) ||
-        (disk_create_log(w->disk) == 0 && compact_copy(w, &w->copy, &error)))
+        (disk_create_log(w->disk) == 0 && disk_store_compact(w, &w->copy, &error)))
         return;
-    postpone_compaction(w, end); /* there is no descriptor, memory or space */
+    disk_store_postpone_compaction(w, end); /* there is no descriptor, memory or space */
 }
 
 /* Is a batch due, even if there is no new record? */
@@ -669,11 +421,6 @@ static bool has_body_task(const struct disk_store *w)
     return !list_empty(&w->queue) || !list_empty(&w->fetches);
 }
 
-static bool has_space_task(const struct disk_store *w)
-{
-    return !w->changes_space && (!ranges_are_swept(&w->ranges) || !list_empty(&w->unallocated));
-}
-
 void disk_store_fetch(struct store *store, struct blob_fetch *fetch)
 {
     list_append(&on_disk(store)->fetches, &fetch->action.link);
@@ -682,7 +429,7 @@ void disk_store_fetch(struct store *store, struct blob_fetch *fetch)
 bool disk_store_has_urgent_task(struct store *store)
 {
     const struct disk_store *w = on_disk(store);
-    return has_upkeep(w) || has_body_task(w) || has_space_task(w);
+    return has_upkeep(w) || has_body_task(w) || space_has_task(w);
 }
 
 bool disk_store_has_task(struct store *store)
@@ -731,49 +478,11 @@ static void take_piece(struct disk_store *w, struct disk_body *body, struct disk
         list_append(&w->queue, &body->list); /* the other bodies come first */
 }
 
-static void trim_bodies(struct disk_store *w)
-{
-    if (!disk_log_is_replaced(w->disk))
-        disk_trim(w->disk, DISK_TENSORS, ranges_end(&w->ranges));
-}
-
-/* Sweeps come first, because a new slot may need their space. */
-static bool take_space_task(struct disk_store *w, struct disk_task *task)
-{
-    if (!has_space_task(w))
-        return false;
-    if (!ranges_are_swept(&w->ranges)) {
-        const struct range *gap = &w->ranges.gap;
-        w->changes_space = ranges_next_gap(&w->ranges);
-        *task = (struct disk_task){
-            .store = w, .kind = TASK_PUNCH, .at = gap->offset, .bytes = gap->bytes};
-        if (w->changes_space)
-            return true;
-        trim_bodies(w);
-        w->free_bytes = disk_free_bytes(w->disk);
-        w->unswept_bytes = 0;
-    }
-    if (list_empty(&w->unallocated))
-        return false;
-    struct disk_body *slot = list_entry(w->unallocated.next, struct disk_body, of_unallocated);
-    const uint64_t bytes =
-        MIN(slot->range.bytes - slot->allocated, LONG_TASK_PIECES * w->sizes.piece);
-    *task = (struct disk_task){.store = w,
-                               .kind = TASK_ALLOCATE,
-                               .at = slot->range.offset + slot->allocated,
-                               .bytes = bytes};
-    slot->allocated += bytes;
-    w->unallocated_bytes -= bytes;
-    if (slot->allocated == slot->range.bytes)
-        list_remove(&slot->of_unallocated);
-    return w->changes_space = true;
-}
-
 bool disk_store_take_task(struct store *store, struct disk_task *task)
 {
     struct disk_store *w = on_disk(store);
     struct list *first = list_first(&w->queue);
-    if (take_space_task(w, task)) /* a batch may need the space of a sweep */
+    if (space_take_task(w, task)) /* a batch may need the space of a sweep */
         return true;
     /* On a full disk, a body finds out that it must be refused. */
     if ((!w->full || !has_body_task(w)) && take_batch(w, task))
@@ -828,7 +537,7 @@ bool disk_store_take_short_sums(struct store *store, struct disk_task *task)
     return true;
 }
 
-static bool is_full(int error)
+bool disk_is_full(int error)
 {
     return error == ENOSPC || error == EDQUOT || error == EFBIG;
 }
@@ -845,7 +554,7 @@ static int run_batch(struct disk_task *task)
     const uint64_t batch_bytes = disk_log_batch_bytes(&w->log, task->data, task->bytes);
     if (error == 0)
         error = disk_log_reserve(&w->log, w->disk, file, batch_bytes, w->sizes.ahead);
-    task->almost_full = is_full(error) && disk_log_fits(&w->log, batch_bytes);
+    task->almost_full = disk_is_full(error) && disk_log_fits(&w->log, batch_bytes);
     if (task->almost_full)
         error = 0;
     if (error == 0 && (task->compacts || task->bytes > 0))
@@ -864,9 +573,8 @@ void disk_store_note_restored(struct store *s, uint64_t bytes)
                        (unsigned)MIN(s->restored_bytes / (s->restore_bytes / 100 + 1), 99));
 }
 
-/* Reads a body to a block of the pool. Returns 0 or an errno, which is EBADMSG for a wrong hash. */
-static int read_range(struct disk_store *w, struct stored_body stored, uint64_t length,
-                      unsigned char *data)
+int disk_store_read(struct disk_store *w, struct stored_body stored, uint64_t length,
+                    unsigned char *data)
 {
     uint64_t hash = 0;
     _Alignas(DISK_BLOCK) unsigned char aligned[SMALL_BYTES_MAX];
@@ -924,7 +632,7 @@ void disk_task_run(struct disk_task *task)
         write_piece(task);
         break;
     case TASK_FETCH:
-        fetch->error = read_range(w, fetch->stored, fetch->bytes, fetch->data);
+        fetch->error = disk_store_read(w, fetch->stored, fetch->bytes, fetch->data);
         break;
     case TASK_ALLOCATE:
         disk_allocate(w->disk, DISK_TENSORS, task->at, task->bytes);
@@ -936,35 +644,11 @@ void disk_task_run(struct disk_task *task)
     }
 }
 
-/* No durable record names the bodies in w->over up to this batch any more. */
-static void release_bodies(struct disk_store *w, uint64_t batch)
-{
-    if (list_empty(&w->over) && list_empty(&w->slots) && batch != w->deleting_batch)
-        return;
-    const bool sweeps = space_is_short(w) || batch == w->deleting_batch;
-    list_each (link, &w->over) {
-        struct disk_body *body = list_entry(link, struct disk_body, list);
-        if (body->over_after > batch)
-            break;
-        list_remove(link);
-        if (body->owner != 0) /* after a snapshot, a small disk has the most room for a new log */
-            w->compact_early_at = 0;
-        if (body->copy != nullptr) { /* the next snapshot has waited for this slot */
-            list_append(&w->queue, link);
-        } else if (body->owner == 0) {
-            w->over_bytes -= body->range.bytes;
-            release_body(w, body, sweeps);
-        }
-    }
-    if (batch == w->deleting_batch) /* earlier bodies of the part have left gaps */
-        sweep_file(w);
-}
-
 static enum disk_news end_batch(struct disk_store *w, const struct disk_task *task)
 {
     w->writing = false;
     const bool lacks_descriptor = task->error == EMFILE || task->error == ENFILE;
-    w->full = is_full(task->error) || lacks_descriptor; /* a later format needs a new file */
+    w->full = disk_is_full(task->error) || lacks_descriptor; /* a later format needs a new file */
     w->almost_full = task->almost_full;
     if (w->full) { /* the next batch has the same records, and more */
         w->compacts |= task->compacts;
@@ -974,7 +658,7 @@ static enum disk_news end_batch(struct disk_store *w, const struct disk_task *ta
         return DISK_BROKEN;
     w->taken += task->bytes;
     atomic_store(&w->progress.safe, task->number);
-    release_bodies(w, task->number);
+    space_release_bodies(w, task->number);
     return DISK_MOVED;
 }
 
@@ -990,7 +674,7 @@ enum disk_news disk_store_end_task(struct store *store, struct disk_task *task)
         w->changes_space = false;
         return DISK_NOTHING;
     }
-    if (task->error != 0 && !is_full(task->error))
+    if (task->error != 0 && !disk_is_full(task->error))
         return DISK_BROKEN;
     body->stored.hash += task->hash; /* the order of the additions does not matter */
     body->running--;
@@ -1010,311 +694,6 @@ enum disk_news disk_store_end_task(struct store *store, struct disk_task *task)
         return DISK_NOTHING;
     task->copy = body->copy;
     return DISK_SUMS_READY;
-}
-
-/* -- Restoring -- */
-
-/* The body or the sums of a record. */
-struct tensors {
-    const struct stored_body *stored; /* NULL: they are not in the file */
-    uint64_t length;
-    unsigned char **data; /* NULL: the record has none that the core would take over */
-};
-
-static struct tensors tensors_of(struct record *record)
-{
-    if (record->kind == RECORD_SUMS || record->kind == RECORD_RESIDUALS)
-        return (struct tensors){record->sums.stored, record->sums.bytes, &record->sums.data};
-    if (!record_kind_has_body(record->kind))
-        return (struct tensors){};
-    const uint64_t length = record->push.key.digest.body_bytes;
-    const bool is_in_log = record->push.stored == nullptr && length <= PUSH_INLINE_BYTES;
-    return (struct tensors){record->push.stored, length, is_in_log ? nullptr : &record->push.body};
-}
-
-/* For a record that no core gets. */
-static void drop_tensors(struct tensors tensors)
-{
-    if (tensors.data != nullptr)
-        pool_free_block(*tensors.data, tensors.length);
-}
-
-static enum code no_memory(struct error *error)
-{
-    return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
-}
-
-static enum code refuse_tensors(struct tensors tensors, const char *why, struct error *error)
-{
-    return error_set(error, CODE_INTERNAL,
-                     "cannot read a body at byte %" PRIu64 " of the file 'tensors': %s",
-                     tensors.stored->offset, why);
-}
-
-/* Reads the tensors to memory that the core can take over. CODE_INTERNAL: they are damaged. */
-static enum code load(struct disk_store *w, struct tensors tensors, struct error *error)
-{
-    unsigned char *data = pool_new_block(tensors.length);
-    if (data == nullptr)
-        return no_memory(error);
-    const int failure = read_range(w, *tensors.stored, tensors.length, data);
-    if (failure == 0) {
-        *tensors.data = data;
-        return CODE_OK;
-    }
-    pool_free_block(data, tensors.length);
-    return refuse_tensors(tensors, failure == EBADMSG ? "its hash is wrong" : strerror(failure),
-                          error);
-}
-
-/* No other body gets the range of the tensors. is_used: the core gets them. */
-static enum code claim(struct disk_store *w, const struct record *record, struct tensors tensors,
-                       bool is_used, struct error *error)
-{
-    struct disk_body *body = body_new(w, tensors.length);
-    if (body == nullptr)
-        return no_memory(error);
-    body->stored = *tensors.stored;
-    body->range.offset = body->stored.offset;
-    if (!ranges_claim(&w->ranges, &body->range)) {
-        free(body);
-        return refuse_tensors(tensors, "a different body has the same offset in the file", error);
-    }
-    name_body(w, record, body);
-    if (is_used && record_is_snapshot(record))
-        begin_slot(w, body, record->part);
-    return CODE_OK;
-}
-
-/* Damaged weights keep their tensors. So the damage can be examined, or can turn out to be a fault of
- * one read. */
-static enum code skip_record(struct feeding *feeding, struct record *record, struct error *error)
-{
-    const struct tensors tensors = tensors_of(record);
-    drop_tensors(tensors);
-    if (tensors.stored != nullptr && !feeding->model->has_lost_entries &&
-        claim(feeding->store, record, tensors, false, error) == CODE_RESOURCE_EXHAUSTED)
-        return error->code;
-    error_clear(error);
-    return CODE_OK;
-}
-
-static enum code restore_from_disk(struct feeding *feeding, struct record *record,
-                                   struct error *error)
-{
-    struct disk_store *w = feeding->store;
-    struct stored_model *model = feeding->model;
-    const struct tensors tensors = tensors_of(record);
-    w->store.restore_bytes = feeding->all_bytes;
-    disk_store_note_restored(&w->store, tensors.stored == nullptr && tensors.data != nullptr &&
-                                                *tensors.data != nullptr
-                                            ? tensors.length
-                                            : 0);
-    if (model != nullptr && record_kind_is_of_round(record->kind) &&
-        record->round >= model->intact_end)
-        return skip_record(feeding, record, error);
-    if (record->kind == RECORD_SUMS)
-        record->sums.fold_again = record->sums.nodes == NULL;
-    if (tensors.stored == nullptr ||
-        (load(w, tensors, error) == CODE_OK && claim(w, record, tensors, true, error) == CODE_OK))
-        return core_restore(feeding->core, record, feeding->now_ms, error);
-    if (error->code == CODE_INTERNAL && model != nullptr) {
-        model->intact_end = record->round;
-        return skip_record(feeding, record, error);
-    }
-    drop_tensors(tensors);
-    w->has_damaged_body = error->code == CODE_INTERNAL;
-    return error->code;
-}
-
-/* Runs all tasks in this thread. */
-static int run_tasks(struct disk_store *w)
-{
-    struct disk_task task;
-    while (disk_store_take_task(&w->store, &task)) {
-        disk_task_run(&task);
-        disk_store_end_task(&w->store, &task);
-        if (task.error != 0)
-            return task.error;
-    }
-    return 0;
-}
-
-/* Gives each restored snapshot its second slot. A full disk may need the other gaps for the log. */
-static void restore_space(struct disk_store *w)
-{
-    list_each (link, &w->slots) {
-        const struct disk_body *body = list_entry(link, struct disk_body, of_slots);
-        if (body->part != 0)
-            slot_new(w, body->owner, body->length);
-    }
-    sweep_file(w);
-}
-
-enum code disk_store_open(struct store *store, struct error *error)
-{
-    const int failure = disk_open(store->folder, store->lazy, &on_disk(store)->disk);
-    return failure == 0
-               ? CODE_OK
-               : error_set(error, CODE_UNAVAILABLE, "cannot open its files: %s", strerror(failure));
-}
-
-/* Marks the part of the record as lost if its tensors in the file are damaged, and are no weights. */
-static enum code check_on_disk(struct feeding *feeding, struct record *record, struct error *error)
-{
-    struct disk_store *w = feeding->store;
-    const struct tensors tensors = tensors_of(record);
-    if (tensors.stored != nullptr && feeding->model == nullptr &&
-        load(w, tensors, error) == CODE_INTERNAL) {
-        state_log_mark_lost(&w->copy, record->part);
-        error_clear(error);
-    }
-    drop_tensors(tensors);
-    return error->code;
-}
-
-/* Deletes all that is damaged from the copy in memory. *error has the first damage, and keeps it
- * unless there is a new error. The core may have lost parts already, so only a new core can restore
- * the rest. */
-static enum code delete_damaged(struct disk_store *w, struct store_summary *summary,
-                                struct error *error)
-{
-    struct feeding checking = {.restore = check_on_disk, .store = w};
-    struct error failure;
-    summary->is_repaired =
-        state_log_feed(&w->copy, &checking, &failure) == CODE_OK &&
-        state_log_delete_lost(&w->copy, summary->lost, sizeof summary->lost, &failure) == CODE_OK;
-    if (!summary->is_repaired)
-        *error = failure;
-    return error->code;
-}
-
-int disk_store_write_repair(struct store *store)
-{
-    return run_tasks(on_disk(store));
-}
-
-/* The log of the earlier server. */
-struct old_log {
-    struct state_log copy;
-    struct disk_log file;
-    struct disk_log_faults faults;
-};
-
-static enum code read_old_log(struct disk_store *w, struct old_log *old, struct error *error)
-{
-    *old = (struct old_log){.file.end = 0};
-    return disk_log_read(&old->file, w->disk, &old->copy, w->sizes.log_room, &old->faults, error);
-}
-
-bool disk_store_log_is_replaced(const struct store *store)
-{
-    return disk_log_is_replaced(((const struct disk_store *)store)->disk);
-}
-
-bool disk_store_may_have_jobs(struct store *store)
-{
-    struct old_log old;
-    struct error error;
-    const enum code code = read_old_log(on_disk(store), &old, &error);
-    const bool has_jobs = code == CODE_OK
-                              ? old.faults.damaged_at != 0 || state_log_may_have_parts(&old.copy)
-                              : code != CODE_NOT_FOUND;
-    state_log_close(&old.copy);
-    return has_jobs;
-}
-
-/* The disk has no space for a new log. The old one has zeros for some more batches, which is enough
- * to delete jobs. Its last batch may not be durable yet. Returns 0 or an errno. */
-static int continue_old_log(struct disk_store *w, struct old_log *old)
-{
-    disk_trim(w->disk, DISK_NEW_LOG, 0);
-    state_log_close(&w->copy);
-    w->copy = old->copy;
-    old->copy = (struct state_log){.head = NULL};
-    w->log = old->file;
-    w->log.is_lazy = w->store.lazy;
-    w->taken = w->copy.head->end;
-    w->compacts = w->full = false;
-    w->almost_full = !disk_log_fits(&w->log, w->sizes.ahead / 2); /* pushes must leave the rest */
-    postpone_compaction(w, w->log.end);
-    return disk_sync(w->disk, DISK_LOG);
-}
-
-static enum code restore_old_log(struct disk_store *w, struct old_log *old, struct feeding *feeding,
-                                 struct store_summary *summary, struct error *error)
-{
-    enum code code = read_old_log(w, old, error);
-    const bool exists = code != CODE_NOT_FOUND;
-    const struct disk_log_faults *faults = &old->faults;
-    summary->dropped = faults->dropped;
-    if (code == CODE_OK)
-        summary->log_bytes = old->copy.head->end;
-    if (code == CODE_OK && faults->is_cut)
-        state_log_mark_cut(&old->copy);
-    summary->may_lack_weights = code == CODE_OK && (faults->is_cut || old->copy.has_gaps) &&
-                                state_log_may_have_weights(&old->copy);
-    if (code == CODE_OK && faults->damaged_at != 0)
-        code = state_log_delete_lost(&old->copy, summary->lost, sizeof summary->lost, error);
-    if (code == CODE_OK || !exists) {
-        error_clear(error);
-        (void)compact_copy(w, exists ? &old->copy : NULL, error);
-    }
-    if (error->code != CODE_OK)
-        return error->code;
-    w->has_bodies = true; /* the earlier server may have skipped their sync */
-    if (faults->damaged_at != 0) {
-        error_set(error, CODE_INTERNAL, "the file 'log' %s at byte %" PRIu64,
-                  faults->is_cut ? "is truncated" : "is damaged", faults->damaged_at);
-        if (faults->is_cut)
-            snprintf(summary->lost, sizeof summary->lost, "the newest changes of any job");
-        return delete_damaged(w, summary, error);
-    }
-    if (state_log_feed(&w->copy, feeding, error) != CODE_OK)
-        return w->has_damaged_body ? delete_damaged(w, summary, error) : error->code;
-    restore_space(w);
-    int failure = run_tasks(w);
-    if (exists && is_full(failure))
-        failure = continue_old_log(w, old);
-    if (failure != 0)
-        return error_set(error, CODE_UNAVAILABLE, "cannot write the write-ahead log: %s",
-                         strerror(failure));
-    return CODE_OK;
-}
-
-enum code disk_store_restore(struct store *store, struct core *core, uint64_t now_ms,
-                             struct store_summary *summary, struct error *error)
-{
-    struct disk_store *w = on_disk(store);
-    struct old_log old;
-    struct feeding feeding = {
-        .core = core, .now_ms = now_ms, .restore = restore_from_disk, .store = w};
-    const enum code code = restore_old_log(w, &old, &feeding, summary, error);
-    state_log_close(&old.copy);
-    if (code != CODE_OK)
-        return code;
-    summary->server_id = w->copy.head->server_id;
-    w->restored = true;
-    return CODE_OK;
-}
-
-void disk_store_free(struct store *store)
-{
-    struct disk_store *w = on_disk(store);
-    struct error error;
-    list_each (link, &w->queue) /* the core that had these bodies and sums is gone */
-        list_remove(link);
-    list_each (link, &w->over)
-        list_entry(link, struct disk_body, list)->copy = nullptr;
-    if (w->restored && !disk_log_is_replaced(w->disk) && compact_copy(w, &w->copy, &error) &&
-        run_tasks(w) == 0)
-        trim_bodies(w);
-    list_remove(&w->ranges.gap.place);
-    list_each (link, &w->ranges.all)
-        free_body(w, list_entry(link, struct disk_body, range.place));
-    state_log_close(&w->copy);
-    disk_close(w->disk);
-    free(w);
 }
 
 struct store *disk_store_new(const struct disk_store_sizes *sizes)

@@ -1,4 +1,5 @@
-# Tests snapshots.c, damage.c, ranges.c, disk_log.c, disk_store.c, state_log.c, store.c.
+# Tests snapshots.c, damage.c, ranges.c, disk_log.c, disk_space.c, disk_restore.c, state_log.c.
+# Tests store.c.
 """The only copy of a model survives small and full disks, kills, damage and a second server."""
 
 import contextlib
