@@ -84,9 +84,11 @@ struct export_plan {
     const gf_checkpoint *checkpoint;
     struct checkpoint_file_options options;
     struct short_text training; /* "": the file will name none */
+    bool has_overflowed;
+    enum exit_status verdict; /* of the last check_may_replace() */
 };
 
-static enum exit_status check_may_replace(const struct export_plan *plan, bool has_overflowed)
+static enum exit_status check_may_replace(const struct export_plan *plan)
 {
     const struct checkpoint_file_options *options = &plan->options;
     struct checkpoint_summary summary = {.is_export = true,
@@ -97,7 +99,8 @@ static enum exit_status check_may_replace(const struct export_plan *plan, bool h
     snprintf(summary.training, sizeof summary.training, "%.31s", plan->training.text);
     if (!options->replaces)
         return STATUS_DONE;
-    return replaced_file_check(plan->storage, plan->line->operands[1], &summary, has_overflowed);
+    return replaced_file_check(plan->storage, plan->line->operands[1], &summary,
+                               plan->has_overflowed);
 }
 
 /* error: why the file was not written; CODE_OK: it was. */
@@ -112,23 +115,31 @@ static enum exit_status print_result(const struct export_plan *plan, const struc
     return STATUS_DONE;
 }
 
-static struct error write_export(const struct export_plan *plan)
+static bool export_may_replace(void *context)
 {
-    struct error error = {};
-    if (checkpoint_file_write(plan->storage, plan->line->operands[1], plan->checkpoint,
-                              &plan->options, &error))
-        error.code = CODE_OK;
-    return error;
+    struct export_plan *plan = context;
+    plan->verdict = check_may_replace(plan);
+    return plan->verdict == STATUS_DONE;
+}
+
+/* Checks the old file before and after the writing, because another export may overtake this one.
+ * Returns a refusal, which is printed. *error: any other failure. */
+static enum exit_status write_export(struct export_plan plan, struct error *error)
+{
+    plan.options.confirm = export_may_replace;
+    plan.options.context = &plan;
+    if (export_may_replace(&plan) && checkpoint_file_write(plan.storage, plan.line->operands[1],
+                                                           plan.checkpoint, &plan.options, error))
+        error->code = CODE_OK;
+    return plan.verdict;
 }
 
 static enum exit_status export_from_memory(const struct export_plan *plan)
 {
-    const enum exit_status status = check_may_replace(plan, false);
-    if (status != STATUS_DONE)
-        return status;
+    struct error error = {};
     interrupt_catch(); /* so that Ctrl-C leaves no temporary file */
-    const struct error error = write_export(plan);
-    return print_result(plan, &error);
+    const enum exit_status status = write_export(*plan, &error);
+    return status == STATUS_DONE ? print_result(plan, &error) : status;
 }
 
 /* A subtree is for other programs, which have no use for the witness. */
@@ -163,9 +174,8 @@ static gf_code export_version(struct export_plan plan, struct pulled_job *pulled
     const struct checkpoint_source source = weight_stream_source(stream);
     plan.options.source = &source;
     pulled->checkpoint.step = pinned.version;
-    *status = check_may_replace(&plan, pinned.has_overflowed);
-    if (*status == STATUS_DONE)
-        write_error = write_export(&plan);
+    plan.has_overflowed = pinned.has_overflowed;
+    *status = write_export(plan, &write_error);
     code = weight_stream_close(stream, error);
     if (code != GF_OK || *status != STATUS_DONE)
         return code;

@@ -39,6 +39,9 @@ struct checkpoint_file_options {
     const char *const *metadata; /* more metadata: key, value, key, value, NULL; may be NULL */
     bool replaces;               /* an existing file is no error */
     bool (*is_cancelled)(void);  /* is called between writes; may be NULL */
+    /* In a directory, returns whether the whole file may get its name now. NULL: yes. */
+    bool (*confirm)(void *context);
+    void *context;
 };
 
 /* Writes one array at a time, without a copy. The file appears whole, or not at all. */

@@ -250,7 +250,7 @@ int job_folder_add(struct job_folder *folder, const struct folder_file *file, wh
                    const void *context)
 {
     const enum write_mode mode = folder_file_is_checkpoint(file) ? WRITE_UNIQUE : WRITE_NOTE;
-    const struct storage_content content = {mode, file->bytes, fill, context};
+    const struct storage_content content = {mode, file->bytes, fill, context, nullptr};
     char path[PATH_MAX];
     const int failure = make_job_directory(folder);
     if (failure != 0 && failure != EEXIST)
@@ -266,7 +266,8 @@ static bool fill_with_text(FILE *file, const void *text)
 
 static int write_note(struct job_folder *folder, const char *path, const char *text)
 {
-    const struct storage_content content = {WRITE_NOTE, strlen(text), fill_with_text, text};
+    const struct storage_content content = {WRITE_NOTE, strlen(text), fill_with_text, text,
+                                            nullptr};
     return storage_write(folder->storage, path, &content, &folder->reason);
 }
 

@@ -255,6 +255,12 @@ static bool fill_with_plan(FILE *file, const void *plan)
     return write_planned(&(struct checkpoint_sink){.write = write_to_stdio, .context = file}, plan);
 }
 
+static bool confirm_plan(const void *plan)
+{
+    const struct checkpoint_file_options *options = ((const struct file_plan *)plan)->options;
+    return options->confirm == nullptr || options->confirm(options->context);
+}
+
 bool checkpoint_file_write(struct storage *storage, const char *path,
                            const gf_checkpoint *checkpoint,
                            const struct checkpoint_file_options *options, struct error *error)
@@ -265,7 +271,8 @@ bool checkpoint_file_write(struct storage *storage, const char *path,
     const struct storage_content content = {.mode = options->replaces ? WRITE_REPLACING : WRITE_NEW,
                                             .bytes = plan.data_bytes,
                                             .fill = fill_with_plan,
-                                            .context = &plan};
+                                            .context = &plan,
+                                            .confirm = confirm_plan};
     if (is_ok)
         is_ok = storage_write(storage, path, &content, error) == 0;
     file_plan_free(&plan);

@@ -82,7 +82,9 @@ static int directory_write(const char *path, const struct storage_content *conte
     char name[PATH_MAX];
     if (content->mode == WRITE_NEW || content->mode == WRITE_REPLACING) {
         const bool replaces = content->mode == WRITE_REPLACING;
-        return whole_file_write(path, replaces, content->fill, content->context, error) ? 0 : EIO;
+        const bool is_written = whole_file_write(path, replaces, content->fill, content->confirm,
+                                                 content->context, error);
+        return is_written ? 0 : EIO;
     }
     const int failure = whole_file_write_directly(path, false, content->fill, content->context);
     snprintf(name, sizeof name, "%s", path);

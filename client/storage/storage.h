@@ -31,6 +31,7 @@ struct storage_content {
     uint64_t bytes; /* is used only to choose the size of an upload's parts */
     whole_file_fill *fill;
     const void *context;
+    whole_file_confirm *confirm; /* only for WRITE_NEW and WRITE_REPLACING in a directory */
 };
 
 struct storage_options {

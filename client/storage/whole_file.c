@@ -79,8 +79,8 @@ static bool fill_with_copy(FILE *file, const void *path)
     return is_whole;
 }
 
-bool whole_file_write(const char *path, bool replaces, whole_file_fill *fill, const void *context,
-                      struct error *error)
+bool whole_file_write(const char *path, bool replaces, whole_file_fill *fill,
+                      whole_file_confirm *confirm, const void *context, struct error *error)
 {
     uint32_t suffix; /* random, because processes in different containers have equal ids */
     char *temporary;
@@ -91,6 +91,10 @@ bool whole_file_write(const char *path, bool replaces, whole_file_fill *fill, co
     }
     bool keeps_temporary = false;
     int failure = whole_file_write_directly(temporary, false, fill, context);
+    if (failure == 0 && confirm != nullptr && !confirm(context)) {
+        failure = ECANCELED;
+        unlink(temporary);
+    }
     if (failure == 0) {
         failure = give_final_name(temporary, path, replaces);
         if (lacks_rename(failure))

@@ -19,8 +19,12 @@
 /* Writes the whole content. Returns false, with errno, if that fails. */
 typedef bool whole_file_fill(FILE *file, const void *context);
 
-bool whole_file_write(const char *path, bool replaces, whole_file_fill *fill, const void *context,
-                      struct error *error);
+/* Is called between the steps. Returns false to drop the new file. */
+typedef bool whole_file_confirm(const void *context);
+
+/* confirm: may be NULL. */
+bool whole_file_write(const char *path, bool replaces, whole_file_fill *fill,
+                      whole_file_confirm *confirm, const void *context, struct error *error);
 
 /* Step 1 alone, under the final name. Returns 0 or an errno. Removes an incomplete file. */
 int whole_file_write_directly(const char *path, bool replaces, whole_file_fill *fill,

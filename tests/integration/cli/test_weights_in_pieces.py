@@ -12,7 +12,7 @@ import tensor_file
 from harness import checked_server
 from proxy import Proxy
 from server import wait_until
-from tool import FAILED, INTERRUPTED, SECONDS, binary
+from tool import FAILED, FILE, INTERRUPTED, SECONDS, binary
 
 import gradfold
 from gradfold import Node
@@ -130,6 +130,33 @@ def test_an_interrupted_export_leaves_only_the_old_file(client, proxy, file):
     export = begin_export(proxy, file)
     export.send_signal(signal.SIGINT)
     finish(export, INTERRUPTED)
+    assert os.listdir(file.parent) == [file.name]
+
+
+@pytest.mark.parametrize("version", [0, 1])
+def test_an_export_replaces_no_later_version_that_has_overtaken_it(
+    server, client, proxy, file, version
+):
+    client.create_job("job", MODEL, 1, initial=MODEL)
+    export = begin_export(proxy, file)
+    finish(start(server, "import", "moved", file))
+    if version == 1:
+        client.push_pull("moved", 1, 0, 0, MODEL)
+    finish(start(server, "export", "--force", "moved", file))
+    proxy.release()
+    finish(export, FILE if version == 1 else 0)
+    np.testing.assert_equal(values_in(file), {"w": (1 + version) * MODEL["w"]})
+    assert os.listdir(file.parent) == [file.name]
+
+
+def test_an_export_ends_if_a_new_job_takes_the_name(client, proxy, file):
+    client.create_job("job", MODEL, 1, initial=MODEL)
+    export = begin_export(proxy, file)
+    client.delete_job("job")
+    client.create_job("job", MODEL, 1, initial={"w": -MODEL["w"]})
+    proxy.release()
+    assert "NOT_FOUND" in finish(export, FAILED)
+    np.testing.assert_equal(values_in(file), MODEL)
     assert os.listdir(file.parent) == [file.name]
 
 

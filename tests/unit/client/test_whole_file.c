@@ -72,12 +72,12 @@ static void a_file_is_replaced_only_if_asked_and_only_by_a_complete_one(void **s
 {
     (void)state;
     for (file_system = LOCAL; file_system <= WITHOUT_RENAME; file_system++) {
-        assert_true(whole_file_write("a", false, fill_with_text, "first", NULL));
-        assert_false(whole_file_write("a", false, fill_with_text, "second", NULL));
+        assert_true(whole_file_write("a", false, fill_with_text, NULL, "first", NULL));
+        assert_false(whole_file_write("a", false, fill_with_text, NULL, "second", NULL));
         fills_until_failure = 1;
-        assert_false(whole_file_write("a", true, fill_with_text, "third", NULL));
+        assert_false(whole_file_write("a", true, fill_with_text, NULL, "third", NULL));
         assert_string_equal(expect_only_file("first"), "a");
-        assert_true(whole_file_write("a", true, fill_with_text, "last", NULL));
+        assert_true(whole_file_write("a", true, fill_with_text, NULL, "last", NULL));
         assert_string_equal(expect_only_file("last"), "a");
         unlink("a");
     }
@@ -102,7 +102,7 @@ static void a_failure_without_rename_keeps_and_names_the_complete_file(void **st
     (void)state;
     file_system = WITHOUT_RENAME;
     getrlimit(RLIMIT_FSIZE, &limit);
-    const bool is_written = whole_file_write("a", true, fill_the_disk, "new", &error);
+    const bool is_written = whole_file_write("a", true, fill_the_disk, NULL, "new", &error);
     setrlimit(RLIMIT_FSIZE, &limit);
     assert_false(is_written);
     const char *name = expect_only_file("new");
