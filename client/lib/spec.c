@@ -19,6 +19,8 @@ _Static_assert((int)GF_DURABLE == (int)GRADFOLD__V1__DURABILITY__DURABILITY_SERV
                    (int)GF_IN_MEMORY == (int)GRADFOLD__V1__DURABILITY__DURABILITY_MEMORY,
                "durabilities");
 
+constexpr size_t SPEC_BYTES_MAX = (4 << 20) - 1024; /* a header, less the rest of its request */
+
 /* Sets a field unless the value is 0, which stands for the server's default. */
 #define SET_IF_GIVEN(message, name, value) \
     ((message)->has_##name = (value) != 0, (message)->name = (value))
@@ -96,6 +98,10 @@ gf_code spec_message_init(struct spec_message *spec, const gf_job_args *args, gf
         spec->message.nodes[id] = &spec->nodes[id];
     }
     spec->message.n_nodes = args->n_nodes;
+    /* They only serve an export, so they must not keep a job from being created. */
+    if (args->given_names != nullptr &&
+        gradfold__v1__job_spec__get_packed_size(&spec->message) > SPEC_BYTES_MAX)
+        spec->message.given_names = nullptr;
     return GF_OK;
 }
 

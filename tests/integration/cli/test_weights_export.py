@@ -169,6 +169,12 @@ class Exports(Case):
             np.testing.assert_equal(loaded, model)
         assert "initial=" in self.error("import", "other", self.job, status=FILE)
 
+    def test_names_that_do_not_fit_beside_the_nodes_refuse_no_job(self):
+        model = {f"{index}/{'x' * 220}": np.ones(1, "f4") for index in range(7000)}
+        self.client.create_job(self.job, model, 1, initial=model)
+        self.output("export", "--weights-only", self.job, "a")
+        assert len(safetensors_numpy.load_file(self.path("a"))) == len(model)
+
     def test_a_pretrained_file_is_refused_with_the_way_in(self):
         safetensors_numpy.save_file({"w": TABLE}, self.path("a"), {"format": "pt"})
         assert "initial=" in self.error("import", self.new, "a", status=FILE)
