@@ -4,6 +4,7 @@
 import concurrent.futures
 import contextlib
 import os
+import re
 import shutil
 import socket
 import ssl
@@ -43,7 +44,7 @@ def haproxy(folder, server, changes):
     }
     for old, new in [*changes.items(), *addresses.items()]:
         assert old in text
-        text = text.replace(old, new)
+        text = re.sub(re.escape(old) + r"(?!\d)", new, text)  # a free port can begin with 443
     (folder / "haproxy.cfg").write_text(text)
     command = [HAPROXY, "-db", "-n", "100", "-f", folder / "haproxy.cfg"]
     with subprocess.Popen(command, preexec_fn=die_with_the_tests) as process:
