@@ -5,6 +5,7 @@
 #include <sys/ioctl.h>
 
 #include "base/body_hash.h"
+#include "lib/spec.h"
 #include "link/clock.h"
 #include "link/report.h"
 #include "link/request_queue.h"
@@ -73,8 +74,10 @@ gf_code call_start(gf_client *client, struct link *link, Gradfold__V1__Request *
     if (call == NULL)
         return op_submit_or_free(made, refuse_for_memory(error), false, op, error);
     call->request.kind = &call_kinds[message->op_case];
-    call->request.needs_weights = message->op_case == GRADFOLD__V1__REQUEST__OP_CREATE_JOB &&
-                                  message->create_job->spec->holds_weights;
+    if (message->op_case == GRADFOLD__V1__REQUEST__OP_CREATE_JOB) {
+        call->request.needs_weights = message->create_job->spec->holds_weights;
+        call->request.needs_optimizers = spec_needs_optimizers(message->create_job->spec);
+    }
     made->other = &call->request;
     request_begin(link, made->other, client_timeout_ms(client, timeout_ms));
     return op_submit_or_free(made, request_pack(made->other, message, error), background, op,

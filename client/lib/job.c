@@ -4,10 +4,19 @@
 #include "lib/spec.h"
 #include "link/report.h"
 
+/* What the pointers of a gf_node point to. */
+struct node_settings {
+    gf_optimizer optimizer;
+    gf_uniform init;
+};
+
 struct job_snapshot {
     gf_job job;                      /* first, so that gf_job_free() finds the snapshot */
     Gradfold__V1__JobStatus *status; /* owns the names, shapes and lists of workers */
     gf_node *nodes;
+    struct node_settings *settings; /* of each node */
+    uint64_t *stored_rows;
+    gf_optimizer optimizer;
     gf_round *rounds;
 };
 
@@ -18,6 +27,14 @@ gf_code constant_check(const ProtobufCEnumDescriptor *type, int value, const cha
         return GF_OK;
     return report(error, GF_CLIENT_PROTOCOL,
                   "the server sent %s %d, which this version does not know", what, value);
+}
+
+static gf_code job_check_optimizer(const Gradfold__V1__Optimizer *optimizer, gf_error *error)
+{
+    if (optimizer == nullptr)
+        return GF_OK;
+    return constant_check(&gradfold__v1__optimizer_kind__descriptor, (int)optimizer->kind,
+                          "optimizer", error);
 }
 
 static gf_code job_check_constants(const Gradfold__V1__JobStatus *status, gf_error *error)
@@ -37,6 +54,10 @@ static gf_code job_check_constants(const Gradfold__V1__JobStatus *status, gf_err
     for (size_t i = 0; i < spec->n_nodes && code == GF_OK; i++)
         code = constant_check(&gradfold__v1__dtype__descriptor, (int)spec->nodes[i]->dtype, "dtype",
                               error);
+    if (code == GF_OK)
+        code = job_check_optimizer(spec->optimizer, error);
+    for (size_t i = 0; i < spec->n_nodes && code == GF_OK; i++)
+        code = job_check_optimizer(spec->nodes[i]->optimizer, error);
     for (size_t i = 0; i < status->n_rounds && code == GF_OK; i++)
         code = constant_check(&gradfold__v1__round_state__descriptor, (int)status->rounds[i]->state,
                               "round state", error);
@@ -48,8 +69,29 @@ static const char *job_text(const char *text)
     return text != NULL ? text : "";
 }
 
-static gf_node job_read_node(const Gradfold__V1__Node *node)
+/* Returns `optimizer`, or nullptr without a message. */
+static const gf_optimizer *job_read_optimizer(gf_optimizer *optimizer,
+                                              const Gradfold__V1__Optimizer *message)
 {
+    if (message == nullptr)
+        return nullptr;
+    *optimizer = (gf_optimizer){.kind = (gf_optimizer_kind)message->kind,
+                                .nesterov = message->nesterov,
+                                .rowwise = message->rowwise,
+                                .lr = message->lr,
+                                .weight_decay = message->weight_decay,
+                                .momentum = message->momentum,
+                                .beta1 = message->beta1,
+                                .beta2 = message->beta2,
+                                .eps = message->eps,
+                                .initial_accumulator_value = message->initial_accumulator_value};
+    return optimizer;
+}
+
+static gf_node job_read_node(const Gradfold__V1__Node *node, struct node_settings *settings)
+{
+    if (node->init != nullptr)
+        settings->init = (gf_uniform){node->init->low, node->init->high, node->init->seed};
     return (gf_node){.name = job_text(node->name),
                      .shape = node->shape,
                      .ndim = node->n_shape,
@@ -57,7 +99,10 @@ static gf_node job_read_node(const Gradfold__V1__Node *node)
                      .expected = node->expected,
                      .frozen = !node->requires_grad,
                      .auxiliary = node->auxiliary,
-                     .rows = node->rows};
+                     .rows = node->rows,
+                     .capacity = node->capacity,
+                     .optimizer = job_read_optimizer(&settings->optimizer, node->optimizer),
+                     .init = node->init != nullptr ? &settings->init : nullptr};
 }
 
 static gf_round job_read_round(const Gradfold__V1__RoundStatus *round)
@@ -90,8 +135,10 @@ static void job_snapshot_fill(struct job_snapshot *snapshot)
 {
     const Gradfold__V1__JobStatus *status = snapshot->status;
     const Gradfold__V1__JobSpec *spec = status->spec;
-    for (size_t i = 0; i < spec->n_nodes; i++)
-        snapshot->nodes[i] = job_read_node(spec->nodes[i]);
+    for (size_t i = 0; i < spec->n_nodes; i++) {
+        snapshot->nodes[i] = job_read_node(spec->nodes[i], &snapshot->settings[i]);
+        snapshot->stored_rows[i] = spec->nodes[i]->stored_rows;
+    }
     for (size_t i = 0; i < status->n_rounds; i++)
         snapshot->rounds[i] = job_read_round(status->rounds[i]);
     snapshot->job = (gf_job){
@@ -123,6 +170,8 @@ static void job_snapshot_fill(struct job_snapshot *snapshot)
         .training = spec->training != 0 ? spec->training : status->job_id,
         .given_names = spec->given_names,
         .sums_by_default = spec->sums_by_default,
+        .optimizer = job_read_optimizer(&snapshot->optimizer, spec->optimizer),
+        .stored_rows = snapshot->stored_rows,
     };
     if (spec->spread != NULL)
         job_show_model(snapshot, spec->spread);
@@ -140,8 +189,11 @@ gf_code job_take_status(Gradfold__V1__JobStatus **from, gf_job **job, gf_error *
     if (snapshot == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a job");
     snapshot->nodes = calloc(status->spec->n_nodes + 1, sizeof *snapshot->nodes);
+    snapshot->settings = calloc(status->spec->n_nodes + 1, sizeof *snapshot->settings);
+    snapshot->stored_rows = calloc(status->spec->n_nodes + 1, sizeof *snapshot->stored_rows);
     snapshot->rounds = calloc(status->n_rounds, sizeof *snapshot->rounds);
-    if (snapshot->nodes == NULL || snapshot->rounds == NULL) {
+    if (snapshot->nodes == NULL || snapshot->settings == NULL || snapshot->stored_rows == NULL ||
+        snapshot->rounds == NULL) {
         gf_job_free(&snapshot->job);
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a job");
     }
@@ -160,6 +212,8 @@ void gf_job_free(gf_job *job)
     if (snapshot->status != NULL)
         gradfold__v1__job_status__free_unpacked(snapshot->status, NULL);
     free(snapshot->nodes);
+    free(snapshot->settings);
+    free(snapshot->stored_rows);
     free(snapshot->rounds);
     free(snapshot);
 }

@@ -3,8 +3,10 @@
 #include <stdlib.h>
 #include <sys/param.h>
 
+#include "base/optimizer.h"
 #include "base/shape.h"
 #include "lib/call.h"
+#include "lib/spec.h"
 #include "link/clock.h"
 #include "link/report.h"
 
@@ -20,28 +22,68 @@ enum {
 
 /* -- Checks -- */
 
+/* The initial tensors of one node. */
+struct given_node {
+    const gf_tensor *values;
+    const gf_tensor *ids;
+};
+
+static gf_code initial_check_shape(const gf_node *node, const gf_tensor *tensor, gf_error *error)
+{
+    char given[SHAPE_TEXT_MAX], expected[SHAPE_TEXT_MAX];
+    if (tensor->dtype != node->dtype || !dtype_valid((int)node->dtype))
+        return report(error, GF_DTYPE_MISMATCH, "they are %s, and the node is %s",
+                      gf_dtype_name(tensor->dtype), gf_dtype_name(node->dtype));
+    if (node->capacity > 0 && node->ndim > 0) {
+        if (tensor->ndim == node->ndim &&
+            shape_equal(tensor->shape + 1, tensor->ndim - 1, node->shape + 1, node->ndim - 1))
+            return GF_OK;
+        return report(error, GF_SHAPE_MISMATCH, "shape %s, expected rows of shape %s",
+                      shape_text(given, tensor->shape, tensor->ndim),
+                      shape_text(expected, node->shape + 1, node->ndim - 1));
+    }
+    if (!shape_equal(tensor->shape, tensor->ndim, node->shape, node->ndim))
+        return report(error, GF_SHAPE_MISMATCH, "shape %s, expected %s",
+                      shape_text(given, tensor->shape, tensor->ndim),
+                      shape_text(expected, node->shape, node->ndim));
+    return GF_OK;
+}
+
 static gf_code initial_check_tensor(const struct loading *loading, const gf_tensor *tensor,
-                                    gf_error *error)
+                                    struct given_node *nodes, gf_error *error)
 {
     const gf_job_args *args = loading->args;
-    char given[SHAPE_TEXT_MAX], expected[SHAPE_TEXT_MAX];
     uint64_t elements, bytes;
     if (tensor->node >= args->n_nodes)
         return report(error, GF_UNKNOWN_NODE, "the job has only %zu nodes", args->n_nodes);
     const gf_node *node = &args->nodes[tensor->node];
     if ((tensor->shape == NULL && tensor->ndim > 0) || (node->shape == NULL && node->ndim > 0))
         return report(error, GF_INVALID_ARGUMENT, "a shape is NULL");
-    if (tensor->dtype != node->dtype || !dtype_valid((int)node->dtype))
-        return report(error, GF_DTYPE_MISMATCH, "they are %s, and the node is %s",
-                      gf_dtype_name(tensor->dtype), gf_dtype_name(node->dtype));
-    if (!shape_equal(tensor->shape, tensor->ndim, node->shape, node->ndim))
-        return report(error, GF_SHAPE_MISMATCH, "shape %s, expected %s",
-                      shape_text(given, tensor->shape, tensor->ndim),
-                      shape_text(expected, node->shape, node->ndim));
-    if (!shape_size((enum dtype)node->dtype, node->shape, node->ndim, &elements, &bytes))
+    const bool is_ids = spec_is_initial_ids(args, tensor);
+    const gf_code code = is_ids ? GF_OK : initial_check_shape(node, tensor, error);
+    if (code != GF_OK)
+        return code;
+    if (!shape_size((enum dtype)tensor->dtype, tensor->shape, tensor->ndim, &elements, &bytes))
         return report(error, GF_INVALID_ARGUMENT, "the shape is too large");
     if (tensor->data == NULL && bytes > 0 && loading->reader == NULL)
         return report(error, GF_INVALID_ARGUMENT, "data is NULL");
+    const gf_tensor **place = is_ids ? &nodes[tensor->node].ids : &nodes[tensor->node].values;
+    if (*place != nullptr)
+        return report(error, GF_INVALID_ARGUMENT, "they are given twice");
+    *place = tensor;
+    return GF_OK;
+}
+
+static gf_code initial_check_rows(const struct given_node *table, gf_error *error)
+{
+    if ((table->ids == nullptr) != (table->values == nullptr))
+        return report(
+            error, GF_INVALID_ARGUMENT,
+            "a table with raw ids takes two tensors: a vector of i64 ids, and their rows");
+    if (table->ids != nullptr && table->values->ndim > 0 &&
+        table->ids->shape[0] != table->values->shape[0])
+        return report(error, GF_SHAPE_MISMATCH, "there are %" PRIu64 " ids for %" PRIu64 " rows",
+                      table->ids->shape[0], table->values->shape[0]);
     return GF_OK;
 }
 
@@ -51,27 +93,31 @@ static gf_code initial_check_tensors(const struct loading *loading, gf_error *er
     if (args->initial == NULL)
         return report(error, GF_INVALID_ARGUMENT,
                       "gf_job_args: n_initial is %zu, but initial is NULL", args->n_initial);
-    bool *is_given = calloc(args->n_nodes + 1, sizeof *is_given);
-    if (is_given == NULL)
+    struct given_node *nodes = calloc(args->n_nodes + 1, sizeof *nodes);
+    if (nodes == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu nodes", args->n_nodes);
     gf_code code = GF_OK;
+    gf_error reason;
+    uint64_t id = 0;
     for (size_t i = 0; i < args->n_initial && code == GF_OK; i++) {
-        const uint64_t id = args->initial[i].node;
-        const char *name = id < args->n_nodes ? args->nodes[id].name : NULL;
-        gf_error reason;
-        code = initial_check_tensor(loading, &args->initial[i], &reason);
-        if (code == GF_OK && is_given[id])
-            code = report(&reason, GF_INVALID_ARGUMENT, "they are given twice");
-        if (code == GF_OK)
-            is_given[id] = true;
-        else
-            report(error, code,
-                   "cannot create job '%.80s': the initial weights of node %" PRIu64
-                   " '%.80s': %.250s",
-                   args->name, id, name != NULL ? name : "", reason.message);
+        id = args->initial[i].node;
+        const bool is_state = loading->reader != nullptr && id != array_node(id);
+        if (!is_state)
+            code = initial_check_tensor(loading, &args->initial[i], nodes, &reason);
     }
-    free(is_given);
-    return code;
+    for (size_t i = 0; i < args->n_nodes && code == GF_OK; i++) {
+        id = i;
+        if (args->nodes[id].capacity > 0)
+            code = initial_check_rows(&nodes[id], &reason);
+    }
+    free(nodes);
+    if (code == GF_OK)
+        return GF_OK;
+    const char *name = id < args->n_nodes ? args->nodes[id].name : NULL;
+    return report(error, code,
+                  "cannot create job '%.80s': the initial weights of node %" PRIu64
+                  " '%.80s': %.250s",
+                  args->name, id, name != NULL ? name : "", reason.message);
 }
 
 /* An older server would ignore these fields. */
@@ -152,9 +198,11 @@ static gf_code sender_submit(struct sender *sender, gf_op *ops[], size_t slot, g
         const uint8_t *data = reader != NULL ? buffer : whole->data;
         const uint64_t offset =
             reader != NULL ? sender->piece_bytes - room : sender->element * size;
+        const uint64_t array =
+            spec_is_initial_ids(job, whole) ? GF_IDS_OF(whole->node) : whole->node;
         lengths[push.n_tensors] = length;
-        tensors[push.n_tensors] = (gf_tensor){whole->node, whole->dtype, &lengths[push.n_tensors],
-                                              1, length > 0 ? data + offset : NULL};
+        tensors[push.n_tensors] = (gf_tensor){array, whole->dtype, &lengths[push.n_tensors], 1,
+                                              length > 0 ? data + offset : NULL};
         push.n_tensors++;
         room -= length * size;
         sender->element += length;
@@ -274,12 +322,16 @@ static gf_code initial_send(struct loading *loading, gf_error *error)
 
 /* -- Waiting -- */
 
-static uint64_t initial_storing_ms(const gf_job_args *args)
+static uint64_t initial_storing_ms(const gf_job *job)
 {
     uint64_t bytes = 0;
-    for (const gf_node *node = args->nodes; node < args->nodes + args->n_nodes; node++) {
-        const gf_tensor whole = {.shape = node->shape, .ndim = node->ndim};
-        bytes += gf_dtype_bytes(node->dtype, elements_of(&whole));
+    for (size_t id = 0; id < job->n_nodes; id++) {
+        const gf_node *node = &job->nodes[id];
+        uint64_t elements = 1;
+        for (size_t i = 0; i < node->ndim; i++)
+            elements *= i == 0 && node->capacity > 0 ? job->stored_rows[id] : node->shape[i];
+        const bool may_have_state = node->optimizer != nullptr || job->optimizer != nullptr;
+        bytes += gf_dtype_bytes(node->dtype, elements) * (may_have_state ? 3 : 1);
     }
     return bytes / STORED_BYTES_PER_MS;
 }
@@ -300,8 +352,7 @@ gf_code initial_advance(struct loading *loading, const gf_job *job, uint64_t loa
     if (has_advanced)
         loading->advanced_ms = clock_now_ms();
     const bool is_storing = job->rounds[0].state != GF_ROUND_OPEN;
-    const uint64_t since_ms =
-        loading->advanced_ms + (is_storing ? initial_storing_ms(loading->args) : 0);
+    const uint64_t since_ms = loading->advanced_ms + (is_storing ? initial_storing_ms(job) : 0);
     if (clock_now_ms() >= clock_after(since_ms, loading_timeout_ms(loading)))
         return report(error, GF_DEADLINE_EXCEEDED,
                       "cannot create job '%.80s': %s for %" PRIu64 " ms", loading->args->name,

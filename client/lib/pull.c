@@ -6,6 +6,7 @@
 
 #include "base/bulk_copy.h"
 #include "base/checked.h"
+#include "base/optimizer.h"
 #include "base/shape.h"
 #include "lib/pulled_rows.h"
 #include "lib/spec.h"
@@ -23,6 +24,8 @@ enum {
     TRACED_WAIT_MS = 2000 /* with GRADFOLD_TRACE, the server tells this often who is missing */
 };
 
+static_assert(GF_IDS_OF(0) == ARRAY_IDS << ARRAY_KIND_SHIFT);
+
 struct pull_request {
     struct request request;
     gf_client *client;
@@ -33,6 +36,7 @@ struct pull_request {
     uint64_t round;
     gf_gradient *gradients;
     size_t n;
+    bool *takes_any_bytes; /* of each gradient: the caller has given GF_ANY_BYTES. NULL: of none */
     Gradfold__V1__RowIds **rows; /* owned; NULL with n_rows 0 */
     size_t n_rows;
     bool no_wait;
@@ -126,14 +130,14 @@ gf_code pull_check_memory(const gf_gradient *memory, enum dtype dtype, const uin
 }
 
 /* Compares the sums with the request, and sets *total to their bytes. After GF_CLIENT_BUFFER, the
- * answer itself is valid. */
+ * answer itself is valid. is_rest: the answer continues one whose sizes have been accepted. */
 static gf_code pull_check_sums(const struct pull_request *pull,
-                               const Gradfold__V1__TensorList *sums, uint64_t *total,
+                               const Gradfold__V1__TensorList *sums, bool is_rest, uint64_t *total,
                                gf_error *error)
 {
     gf_code code = GF_OK;
     for (size_t i = 0, dimension = 0; i < pull->n; i++) {
-        const gf_gradient *memory = &pull->gradients[i];
+        gf_gradient *memory = &pull->gradients[i];
         const int dtype = (int)TENSOR_LIST_AT(sums, dtypes, i);
         const size_t ndim = TENSOR_LIST_AT(sums, ndims, i);
         const uint64_t *shape = ndim > 0 ? sums->dimensions + dimension : NULL;
@@ -144,6 +148,8 @@ static gf_code pull_check_sums(const struct pull_request *pull,
             !checked_add(*total, bytes, total))
             return report(error, GF_CLIENT_PROTOCOL,
                           "pull: gradient %zu of the answer was not requested", i);
+        if (pull->takes_any_bytes != nullptr && pull->takes_any_bytes[i] && !is_rest)
+            memory->bytes = bytes;
         if (code == GF_OK)
             code = pull_check_memory(memory, (enum dtype)dtype, shape, ndim, bytes, error);
     }
@@ -165,7 +171,7 @@ static gf_code pull_check_answer(const struct pull_request *pull,
         (result->has_segment && !tensor_list_fits(sums, sums->n_offsets)))
         return report(error, GF_CLIENT_PROTOCOL,
                       "pull: a column of the answer has a wrong number of entries");
-    const gf_code code = pull_check_sums(pull, sums, &total, error);
+    const gf_code code = pull_check_sums(pull, sums, result->skip != 0, &total, error);
     if (code == GF_CLIENT_PROTOCOL)
         return code;
     if (result->skip != 0 && (result->skip != pull->request.skip || result->skip > total))
@@ -358,6 +364,7 @@ static void pull_request_free(struct request *request)
     free(pull_of(request)->job);
     free(pull_of(request)->part);
     free((void *)pull_of(request)->rows);
+    free(pull_of(request)->takes_any_bytes);
 }
 
 static const struct request_kind pull_kind = {
@@ -407,10 +414,15 @@ gf_code pull_check(const gf_pull_args *args, gf_error *error)
         return report(error, GF_INVALID_ARGUMENT, "pull: job is NULL");
     if (args->gradients == NULL || args->n_gradients == 0)
         return report(error, GF_INVALID_ARGUMENT, "pull: there are no gradients");
-    for (size_t i = 0; i < args->n_gradients && !args->view; i++)
+    for (size_t i = 0; i < args->n_gradients && !args->view; i++) {
+        if (args->gradients[i].bytes == GF_ANY_BYTES)
+            return report(error, GF_INVALID_ARGUMENT,
+                          "pull: node %" PRIu64 ": GF_ANY_BYTES needs a view",
+                          args->gradients[i].node);
         if (args->gradients[i].data == NULL && args->gradients[i].bytes > 0)
             return report(error, GF_INVALID_ARGUMENT, "pull: node %" PRIu64 ": data is NULL",
                           args->gradients[i].node);
+    }
     return pull_check_nodes_differ(args, error);
 }
 
@@ -420,6 +432,22 @@ static bool is_worth_a_view(const gf_pull_args *args, bool is_chunk)
     for (size_t i = 0; i < args->n_gradients && bytes < SHARED_BYTES_MIN; i++)
         bytes += args->gradients[i].bytes;
     return bytes >= (is_chunk ? SHARED_BYTES_MIN / 4 : SHARED_BYTES_MIN);
+}
+
+/* The first answer replaces GF_ANY_BYTES, but that of a later attempt may have more rows. */
+static gf_code pull_note_gradients(struct pull_request *pull, gf_error *error)
+{
+    for (size_t i = 0; i < pull->n; i++) {
+        pull->request.needs_optimizers |= pull->gradients[i].node >> ARRAY_KIND_SHIFT != 0;
+        if (pull->gradients[i].bytes != GF_ANY_BYTES)
+            continue;
+        if (pull->takes_any_bytes == nullptr)
+            pull->takes_any_bytes = calloc(pull->n, sizeof *pull->takes_any_bytes);
+        if (pull->takes_any_bytes == nullptr)
+            return report(error, GF_CLIENT_NO_MEMORY, "no memory for a pull");
+        pull->takes_any_bytes[i] = true;
+    }
+    return GF_OK;
 }
 
 gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct pull_options options,
@@ -460,6 +488,8 @@ gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct pul
         code = report(error, GF_CLIENT_NO_MEMORY, "no memory for a pull");
     pull->n_rows = args->n_rows;
     pull->request.needs_weights = args->n_rows > 0;
+    if (code == GF_OK)
+        code = pull_note_gradients(pull, error);
     if (code == GF_OK && args->n_rows > 0)
         code = pulled_rows_copy(args, &pull->rows, error);
     if (code == GF_OK)

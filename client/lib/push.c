@@ -231,6 +231,8 @@ static void push_request_free(struct request *request)
 {
     free(push_of(request)->joined);
     free(push_of(request)->message.after);
+    free(push_of(request)->message.lr_nodes);
+    free(push_of(request)->message.lrs);
 }
 
 static bool push_is_held_in_buffers(const struct request *request)
@@ -257,6 +259,8 @@ gf_code push_check(const gf_push_args *args, size_t *n_dimensions, gf_error *err
         return report(error, GF_INVALID_ARGUMENT, "push: job is NULL");
     if (args->tensors == NULL && args->n_tensors > 0)
         return report(error, GF_INVALID_ARGUMENT, "push: tensors is NULL");
+    if (args->rates == nullptr && args->n_rates > 0)
+        return report(error, GF_INVALID_ARGUMENT, "push: rates is NULL");
     /* The server's refusal would come too late to stop the final push, which names no round. */
     if (args->round == GF_OPEN_ROUND && !args->final)
         return report(error, GF_INVALID_ARGUMENT,
@@ -385,6 +389,52 @@ static gf_code push_add_tensors(struct push_request *push, const gf_push_args *a
     return request_reserve(&push->request, push->n_body, error);
 }
 
+static int compare_rates(const void *first, const void *second)
+{
+    const gf_rate *a = first, *b = second;
+    return (a->node > b->node) - (a->node < b->node);
+}
+
+/* rates: ascending. The message has room for all of them. */
+static gf_code push_write_rates(Gradfold__V1__Push *message, const gf_rate *rates, size_t n,
+                                gf_error *error)
+{
+    for (const gf_rate *rate = rates; rate < rates + n; rate++) {
+        if (rate > rates && rate->node == rate[-1].node)
+            return report(error, GF_INVALID_ARGUMENT,
+                          "push: two rates have the same node: set .node in each gf_rate");
+        if (rate->node == GF_JOB_OPTIMIZER) {
+            SET(message, lr, rate->lr);
+        } else if (rate->node > UINT32_MAX) {
+            return report(error, GF_UNKNOWN_NODE, "push: a rate names the unknown node %" PRIu64,
+                          rate->node);
+        } else {
+            message->lr_nodes[message->n_lr_nodes++] = (uint32_t)rate->node;
+            message->lrs[message->n_lrs++] = rate->lr;
+        }
+    }
+    return GF_OK;
+}
+
+static gf_code push_add_rates(struct push_request *push, const gf_push_args *args, gf_error *error)
+{
+    Gradfold__V1__Push *message = &push->message;
+    const size_t n = args->n_rates;
+    push->request.needs_optimizers = true;
+    gf_rate *rates = calloc(n, sizeof *rates);
+    message->lr_nodes = calloc(n, sizeof *message->lr_nodes);
+    message->lrs = calloc(n, sizeof *message->lrs);
+    if (rates == nullptr || message->lr_nodes == nullptr || message->lrs == nullptr) {
+        free(rates);
+        return report(error, GF_CLIENT_NO_MEMORY, "no memory for %zu rates", n);
+    }
+    memcpy(rates, args->rates, n * sizeof *rates);
+    qsort(rates, n, sizeof *rates, compare_rates);
+    const gf_code code = push_write_rates(message, rates, n, error);
+    free(rates);
+    return code;
+}
+
 static uint64_t push_checksum(const struct push_request *push)
 {
     XXH3_state_t state;
@@ -497,6 +547,8 @@ gf_code push_request_new(gf_client *client, const gf_push_args *args, struct pus
                   args->job, push->message.part != NULL ? push->message.part : "",
                   (int64_t)args->round, args->worker, args->final ? ", final" : "");
     code = push_add_tensors(push, args, error);
+    if (code == GF_OK && args->n_rates > 0)
+        code = push_add_rates(push, args, error);
     if (code == GF_OK && args->sequence == GF_NEW_SEQUENCE)
         code = push_draw_sequence(push, error);
     if (code != GF_OK) {
@@ -577,7 +629,12 @@ uint64_t push_hash_content(const struct request *request)
 {
     const struct push_request *push = (const struct push_request *)request;
     const Gradfold__V1__TensorList *list = &push->tensors;
-    uint64_t hash = push_checksum(push) + MAX(push->message.weight, 1);
+    const Gradfold__V1__Push *message = &push->message;
+    uint64_t hash = push_checksum(push) + MAX(message->weight, 1);
+    if (message->has_lr)
+        hash = xxh3(&message->lr, sizeof message->lr, hash);
+    hash = xxh3(message->lr_nodes, message->n_lr_nodes * sizeof *message->lr_nodes, hash);
+    hash = xxh3(message->lrs, message->n_lrs * sizeof *message->lrs, hash);
     hash = xxh3(list->nodes, list->n_nodes * sizeof *list->nodes, hash);
     hash = xxh3(list->dtypes, list->n_dtypes * sizeof *list->dtypes, hash);
     return xxh3(list->dimensions, list->n_dimensions * sizeof *list->dimensions, hash) | 1;

@@ -52,7 +52,7 @@ struct push_identity push_identity(const struct request *request);
 /* Makes the request a repetition of that push. Call it before the submission. */
 void push_repeat(struct request *request, struct push_identity identity);
 
-/* A nonzero hash of the tensors and the weight. */
+/* A nonzero hash of the tensors, the weight and the rates. */
 uint64_t push_hash_content(const struct request *request);
 
 /* The id of the job that the push names. 0: none. */

@@ -409,6 +409,10 @@ gf_code shares_create(gf_client *client, const gf_job_args *args, gf_job **job, 
     struct spread_layout layout = {0};
     struct spec_message checked;
     gf_code code = spec_message_init(&checked, args, error);
+    if (code == GF_OK && spec_needs_optimizers(&checked.message))
+        code = report(error, GF_INVALID_ARGUMENT,
+                      "a spread job cannot have an optimizer, raw ids or `init`, because it holds "
+                      "no weights");
     spec_message_free(&checked);
     if (code == GF_OK)
         code = check_rules(args, error);

@@ -6,12 +6,19 @@
 
 struct spec_message {
     Gradfold__V1__JobSpec message; /* borrows the names and shapes of its gf_job_args */
-    Gradfold__V1__Node *nodes;     /* the array that message.nodes points into */
+    Gradfold__V1__Optimizer optimizer;
+    struct node_message *nodes; /* the array that message.nodes points into */
 };
 
 /* Call spec_message_free() also after an error. */
 gf_code spec_message_init(struct spec_message *spec, const gf_job_args *args, gf_error *error);
 void spec_message_free(struct spec_message *spec);
+
+/* Does the spec use something that only a server with HelloResult.takes_optimizers knows? */
+bool spec_needs_optimizers(const Gradfold__V1__JobSpec *spec);
+
+/* Is this initial tensor the ids of a table with raw ids, and not its rows? */
+bool spec_is_initial_ids(const gf_job_args *args, const gf_tensor *tensor);
 
 /* Newer servers can send constants of an enum that this version does not know. Returns
  * GF_CLIENT_PROTOCOL for these. what: for the message. */

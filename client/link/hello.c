@@ -58,6 +58,7 @@ static gf_code hello_accept(struct link *link, struct request *request,
         .takes_weights = result->takes_weights,
         .takes_shares = result->takes_shares,
         .takes_pieces = result->takes_pieces,
+        .takes_optimizers = result->takes_optimizers,
         .lossless = result->lossless && ((struct hello *)request)->offers_lossless,
     };
     for (size_t i = 0; i < result->n_dead_ranks && i < GF_RANKS_MAX; i++)

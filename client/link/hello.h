@@ -29,6 +29,7 @@ struct hello_answer {
     bool takes_weights;
     bool takes_shares;
     bool takes_pieces;
+    bool takes_optimizers;
     bool lossless; /* compressed or raw sections follow this answer: see lossless/sections.h */
 };
 

@@ -119,9 +119,10 @@ struct request {
      * queue keeps its order, so all later requests wait too. 0: the request is in no series. */
     uint64_t series;
     bool blocks_series;
-    struct list blocker; /* with blocks_series: list entry in link.blockers */
-    bool needs_weights;  /* a server without held weights would ignore fields of the request */
-    bool needs_pieces;   /* the same, for a server without Pull.piece */
+    struct list blocker;   /* with blocks_series: list entry in link.blockers */
+    bool needs_weights;    /* a server without held weights would ignore fields of the request */
+    bool needs_pieces;     /* the same, for a server without Pull.piece */
+    bool needs_optimizers; /* the same, for a server without optimizers and raw ids */
 
     bool is_for_share; /* sets Request.spread */
 

@@ -64,6 +64,11 @@ static gf_code send_check(const struct link *link, const struct request *request
                       "%s: the server %.100s is too old to hold weights: it is gradfoldd %s. "
                       "Upgrade the server",
                       request->kind->what, link->text, link->server.version);
+    if (request->needs_optimizers && !link->server.takes_optimizers)
+        return report(error, GF_INVALID_ARGUMENT,
+                      "%s: the server %.100s is too old for optimizers, raw ids and `init`: it is "
+                      "gradfoldd %s. Upgrade the server",
+                      request->kind->what, link->text, link->server.version);
     if (header_max != 0 && header_bytes > header_max)
         return report(error, GF_TOO_LARGE,
                       "the header has %" PRIu64 " bytes, the server's limit is %" PRIu64

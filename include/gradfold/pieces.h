@@ -31,7 +31,8 @@ typedef struct gf_initial_reader {
     void *context;
 } gf_initial_reader;
 
-/* Like gf_job_create(), for initial tensors without `data`. */
+/* Like gf_job_create(), for initial tensors without `data`. A tensor can also be an optimizer's
+ * state, with an array id of base/optimizer.h as its node. The caller checks its size. */
 GF_API gf_code gf_job_create_reading(gf_client *client, const gf_job_args *args,
                                      const gf_initial_reader *reader, gf_job **job,
                                      gf_error *error);

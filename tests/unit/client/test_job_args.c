@@ -101,14 +101,15 @@ static void unknown_fields_of_larger_arguments_must_be_zero(void **state)
     assert_int_equal(gf_job_create(*state, &newer.args, NULL, NULL), GF_INVALID_ARGUMENT);
 }
 
-static void unknown_fields_of_a_node_must_be_zero(void **state)
+static void unknown_fields_of_an_optimizer_must_be_zero(void **state)
 {
-    const gf_node nodes[] = {weight, {.dtype = GF_F32, .reserved = {0, 0, 1}}};
+    const gf_optimizer newer = {.kind = GF_ADD, .reserved = {0, 0, 1}};
+    const gf_node nodes[] = {weight, {.dtype = GF_F32, .optimizer = &newer}};
     const gf_job_args args = {
         .size = sizeof args, .name = "node", .nodes = nodes, .n_nodes = 2, .world_size = 1};
     gf_error error;
     assert_int_equal(gf_job_create(*state, &args, NULL, &error), GF_INVALID_ARGUMENT);
-    assert_non_null(strstr(error.message, "node 1 sets a field"));
+    assert_non_null(strstr(error.message, "gf_optimizer sets a field"));
 }
 
 int main(void)
@@ -117,7 +118,7 @@ int main(void)
         cmocka_unit_test(a_job_has_the_rules_of_its_arguments),
         cmocka_unit_test(fields_behind_smaller_arguments_have_their_defaults),
         cmocka_unit_test(unknown_fields_of_larger_arguments_must_be_zero),
-        cmocka_unit_test(unknown_fields_of_a_node_must_be_zero),
+        cmocka_unit_test(unknown_fields_of_an_optimizer_must_be_zero),
     };
     return cmocka_run_group_tests(tests, connect_client, close_client);
 }
