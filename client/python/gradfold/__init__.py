@@ -27,10 +27,12 @@ from typing import TYPE_CHECKING, Any
 from gradfold._version import VERSION as __version__
 
 if TYPE_CHECKING:
+    from gradfold import optim as optim
     from gradfold import testing as testing
     from gradfold._client.client import Client, ServerInfo, connect, narrow
     from gradfold._client.job import Job, Node, Part, Round
     from gradfold._client.operation import Operation, wait_any
+    from gradfold._client.optimizers import Uniform
     from gradfold._client.quantization import Quantized, dequantize, quantize
     from gradfold._client.results import PullResult, PushResult
     from gradfold._client.rows import Rows
@@ -109,6 +111,7 @@ __all__ = [
     "TooLarge",
     "Unauthenticated",
     "Unavailable",
+    "Uniform",
     "UnknownNode",
     "Unreachable",
     "__version__",
@@ -127,6 +130,7 @@ _MODULES = (
     "_elastic.loop",
     "_client.job",
     "_client.operation",
+    "_client.optimizers",
     "_client.quantization",
     "_client.rows",
     "_client.results",
@@ -135,7 +139,7 @@ _MODULES = (
 
 def _load(name: str) -> Any:
     """Loads NumPy and the C library on first use, so that the command `gradfold` starts quickly."""
-    if name in ("errors", "testing"):
+    if name in ("errors", "optim", "testing"):
         return importlib.import_module(f"gradfold.{name}")
     if name not in __all__:
         raise AttributeError(f"module 'gradfold' has no attribute {name!r}")

@@ -13,11 +13,13 @@ from gradfold._client.ffi import ROUND_STATES, CData, Struct, ffi, lib, to_str
 from gradfold._client.guard import Guard, Owned
 from gradfold._client.layout import Layout, field_slice
 from gradfold._client.results import PullResult
+from gradfold._client.stored_rows import StoredRows
 from gradfold._client.sum_memory import SparesGetter
 from gradfold._client.sum_types import Libraries, SumTypes
 
 Scalars = Mapping[str, float]
 NO_SCALARS: Scalars = {}
+LearningRate = float | Mapping[Any, Any] | None
 WEIGHT_MAX = 2**24
 
 _CONTRIBUTIONS = field_slice("gf_gradient", "contributions", "uint32_t")
@@ -35,6 +37,7 @@ class PushOptions:
     checksum: bool
     scalars: Scalars
     weight: int
+    lr: LearningRate
     timeout: float | None
     is_async: bool = False
 
@@ -85,6 +88,7 @@ class Push:
 
     Args:
         job_id: The id of the layout's job. With 0, the library uses the id that it remembers.
+        rates: The gf_rate[] of `options.lr`, or None.
 
     Attributes:
         libraries: The libraries that the leaves come from, which decide the types of the sums.
@@ -98,6 +102,7 @@ class Push:
         layout: Layout,
         leaves: list[Any],
         spares: SparesGetter,
+        rates: CData | None,
         options: PushOptions,
     ):
         weight = options.weight
@@ -139,7 +144,9 @@ class Push:
             values = [float(value) for value in scalars.values()]
             numbers = ffi.new("gf_scalar[]", list(zip(names, values)))
             pointer.scalars, pointer.n_scalars = numbers, len(scalars)
-        borrowed = place, job, entries, self._memories, names, numbers
+        if rates is not None:
+            pointer.rates, pointer.n_rates = rates, len(rates)
+        borrowed = place, job, entries, self._memories, names, numbers, rates
         self.arguments = Struct.around(pointer, borrowed)
 
     def release_copied(self) -> None:
@@ -191,12 +198,24 @@ class Pull:
         self._libraries: list[str | None] = []  # None, or an empty list, means no conversion
         self._devices: Devices = {}
         self._sums: list[Any] = []
+        self._view: Owned | None = None
+        self._stored: StoredRows | None = None
         borrowed: object = None
         ids = None
+        whole = [place for place in layout.raw_tables if layout.ids[place] not in (asked or ())]
+        if whole and self.has_into:
+            raise ValueError(
+                f"cannot pull all of {layout.title(whole[0])} into an array: the table has raw "
+                "ids. Name the ids in `rows`, or pull without arrays in `into`, which gives Rows"
+            )
         if targets is None or view:
             self._libraries = types.libraries_of(layout.ids)
             self._devices = types.devices_of(layout.ids)
-        if view:
+        if whole:
+            self._stored, view = StoredRows(layout, whole, asked or {}), True
+            self._entries, ids = self._stored.entries, self._stored.row_entries
+            borrowed = self._stored
+        elif view:
             self._entries = layout.gradients.copy()
         elif targets is None and asked:
             self._sums, self._entries, ids, borrowed = row_entries.gradients(
@@ -247,14 +266,21 @@ class Pull:
     def result(self, result: CData, guard: Guard) -> PullResult:
         """Makes trees from a gf_pull_result, and takes its view."""
         entries = self._entries
-        if self.arguments.pointer.view:
-            owner = Owned(guard, ffi.new("gf_view **", result.view), lib.gf_view_free)
-            self._sums = self._layout.views(owner, entries)
+        stored_ids: dict[int, rows.Ids] = {}
+        if result.view:  # only the first reader of an operation gets it
+            self._view = Owned(guard, ffi.new("gf_view **", result.view), lib.gf_view_free)
+        if self._view is not None:
+            if self._stored is None:
+                self._sums = self._layout.views(self._view, entries)
+            else:
+                self._sums, stored_ids = self._stored.copy()
             if self._devices:
                 self._move_to_devices()
         sums = self._sums
         if self._libraries:
             sums = self._layout.convert(sums, self._libraries)
+        for place, ids in stored_ids.items():
+            sums[place] = rows.Rows(ids, sums[place])
         counts = memoryview(ffi.buffer(entries)).cast("I")
         all_counts = counts[_CONTRIBUTIONS].tobytes() + counts[_WEIGHTS].tobytes()
         return PullResult(
@@ -276,4 +302,6 @@ class Pull:
         """Like `result()`, for a complete gf_op."""
         result = ffi.new("gf_pull_result *")
         lib.gf_op_pull_result(handle, result)
+        if self._stored is not None:  # the operation has no upload, because the sizes were unknown
+            return self.final_result(result, guard)
         return self.result(result, guard)

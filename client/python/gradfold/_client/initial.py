@@ -10,7 +10,7 @@ from gradfold import errors
 from gradfold._arrays import devices, leaves, trees
 from gradfold._arrays.dtypes import DTYPES, NUMPY, dtype_of_leaf, with_dtype_of_node
 from gradfold._arrays.trees import Tree
-from gradfold._client import keys, tied_weights
+from gradfold._client import keys, rows, tied_weights
 from gradfold._client.ffi import CODES, CData, ffi
 from gradfold._client.job import Node
 
@@ -33,6 +33,11 @@ def _refuse_integers(what: str, names: Sequence[str]) -> None:
         "`initial`: "
         "{name: t for name, t in model.state_dict().items() if t.is_floating_point()}"
     )
+
+
+def _are_numbers(leaf: Any) -> bool:
+    """True for Python's numbers, which get the dtype of their node. Only `Rows` has lists."""
+    return type(leaf) in (bool, int, float, list, tuple)
 
 
 def _widened(array: NDArray[Any], dtype: str, node: Node) -> tuple[NDArray[Any], str]:
@@ -60,6 +65,10 @@ class InitialWeights:
         self._what = f"cannot create job {job!r}"
         self._leaves, structure = keys.flatten_tensors(trees.as_container(tree, "initial"))
         self._keys = keys.keys_of(structure)
+        self._ids: dict[int, Any] = {}  # of each leaf that was `Rows`, by its place
+        for place, leaf in enumerate(self._leaves):
+            if isinstance(leaf, rows.Rows):
+                self._ids[place], self._leaves[place] = leaf.ids, leaf.values
         for key, leaf in zip(self._keys, self._leaves):
             leaves.refuse_masked(leaf, self._what)
             leaves.refuse_freed(leaf, f"{self._what}: {key!r}")
@@ -67,8 +76,8 @@ class InitialWeights:
         self._arrays = [leaves.any_to_numpy(leaf) for leaf in on_host]
         integers = [
             str(key)
-            for key, (array, leaf_type) in zip(self._keys, self._arrays)
-            if array.dtype.kind in "iub" and not leaf_type.detail and leaf_type.library != "number"
+            for key, leaf, (array, leaf_type) in zip(self._keys, self._leaves, self._arrays)
+            if array.dtype.kind in "iub" and not leaf_type.detail and not _are_numbers(leaf)
         ]
         _refuse_integers(self._what, integers)
         tied_weights.refuse(self._what, self._keys, self._leaves)
@@ -85,27 +94,46 @@ class InitialWeights:
                 i for i, node in enumerate(nodes) if node._library and 0 not in node.shape
             ]
 
+    def _ids_and_values(self, place: int, node: Node) -> tuple[rows.Ids | None, NDArray[Any]]:
+        what = f"{self._what}: {self._keys[place]!r}"
+        leaf, (array, _) = self._leaves[place], self._arrays[place]
+        if place in self._ids and node.capacity:
+            [ids] = devices.to_host([self._ids[place]])
+            values = leaf if _are_numbers(leaf) else array
+            return rows.pushed(rows.Rows(ids, values), node, what)[:2]
+        if place in self._ids:
+            raise errors.ShapeMismatch(
+                f"{what} has Rows, which are only for a table with raw ids. Give an array of the "
+                f"shape {node.shape}"
+            )
+        if node.capacity:
+            raise errors.ShapeMismatch(
+                f"{what} is a table with raw ids, so give its rows as gradfold.Rows(ids, values)"
+            )
+        if type(leaf) in (int, float):
+            array = with_dtype_of_node(leaf, node.dtype)
+        return None, np.asarray(array)
+
     def tensors(self, nodes: Sequence[Node]) -> tuple[CData, list[object]]:
         """Returns a gf_tensor[], and the owners of its shapes and data, which must live as long."""
         _refuse_integers(self._what, [node.name for node in nodes if node.dtype in ("i32", "i64")])
         ids: dict[int | str, int] = {i: i for i in range(len(nodes))}
         ids |= {node.name: i for i, node in enumerate(nodes) if node.name}
-        entries = ffi.new("gf_tensor[]", len(self._keys))
+        entries = []
         owners: list[object] = []
-        for entry, key, leaf, (array, leaf_type) in zip(
-            entries, self._keys, self._leaves, self._arrays
-        ):
+        for place, (key, (_, leaf_type)) in enumerate(zip(self._keys, self._arrays)):
             if key not in ids:
                 raise errors.UnknownNode(f"{self._what}: `initial` has {key!r}, which is no node")
             node = nodes[ids[key]]
-            array = with_dtype_of_node(leaf, node.dtype) if type(leaf) in (int, float) else array
-            array = np.asarray(array)
+            row_ids, array = self._ids_and_values(place, node)
             dtype = dtype_of_leaf(array.dtype, leaf_type, f"{self._what}: {key!r}")
             array, dtype = _widened(array, dtype, node)
-            shape = ffi.new("uint64_t[]", array.shape)
+            shape = ffi.new("uint64_t[]", array.shape)  # its first dimension is that of the ids
+            if row_ids is not None:
+                owners.append(ffi.from_buffer(row_ids))
+                entries.append((ids[key], CODES["i64"], shape, 1, owners[-1]))
             data = ffi.from_buffer(np.asarray(array, order="C"))
-            entry.node, entry.dtype = ids[key], CODES[dtype]
-            entry.shape, entry.ndim, entry.data = shape, array.ndim, data
+            entries.append((ids[key], CODES[dtype], shape, array.ndim, data))
             owners += shape, data
             self.libraries[ids[key]] = leaf_type.library
         if missing := [nodes[i].name for i in self._required if i not in self.libraries]:
@@ -123,4 +151,4 @@ class InitialWeights:
                 self.libraries[node_id] = self.libraries[models[0]]
                 if models[0] in self.devices:
                     self.devices[node_id] = self.devices[models[0]]
-        return entries, owners
+        return ffi.new("gf_tensor[]", entries), owners

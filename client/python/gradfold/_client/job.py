@@ -8,13 +8,19 @@ from typing import Any
 
 import numpy as np
 
-from gradfold import errors
+from gradfold import errors, optim
 from gradfold._arrays import devices, leaves, trees
 from gradfold._arrays.dtypes import dtype_name, dtype_of_leaf
 from gradfold._arrays.trees import Structure, Tree
+from gradfold._client import optimizers
 from gradfold._client.arrays import JobAndPart, unsigned
 from gradfold._client.ffi import CODES, NAMES, ROUND_STATES, CData, ffi, lib, to_str
+from gradfold._client.optimizers import Uniform
 from gradfold._client.quantization import Quantized
+
+# The defaults of a table with raw ids
+_CAPACITY = 2**31  # the most rows that a server stores in one table
+_RESERVED_ROWS = 1024
 
 
 @dataclass(frozen=True)
@@ -40,7 +46,9 @@ class Node:
 
     Attributes:
         name: May contain A-Z, a-z, 0-9 and ._-; unique in the job, or empty.
-        shape: Dimensions as in NumPy; () is a scalar.
+        shape: Dimensions as in NumPy; () is a scalar. With None as the first dimension, the node
+            is a table with raw ids: any int64 is an id, and a row is stored when a push first
+            names it.
         dtype: "f32", "f64", "f16", "bf16", "i32", "i64", "i8_block", "i4_block", a dtype of NumPy,
             or the bfloat16 of another library. A node of "bf16" also takes its bits as uint16.
         requires_grad: False: the server ignores arrays for this node, and its sum is 0.
@@ -48,28 +56,53 @@ class Node:
         auxiliary: True for numbers that are not gradients: the dashboard does not show their norm.
         rows: Above 0, the node is a table of held weights: it takes `Rows`, and a pull can read
             some of its rows. The server reserves memory for so many rows in each push and pull.
-            More rows work if it has free memory.
+            More rows work if it has free memory. With raw ids, the default is 1,024.
+        capacity: The most rows that a table with raw ids may store; by default 2**31. Only stored
+            rows take memory.
+        init: The first values of the rows that `initial` lacks. None: zeros.
+        optimizer: One of `gradfold.optim`. None: the optimizer of the job.
     """
 
     name: str
-    shape: tuple[int, ...]
+    shape: tuple[Any, ...]
     dtype: Any = "f32"
     requires_grad: bool = True
     expected: int = 0
     auxiliary: bool = field(default=False, compare=False)  # always False after describe()
     rows: int = 0
+    capacity: int | None = None
+    init: Uniform | None = None
+    optimizer: optim.Optimizer | None = None
     # The `LeafType.library` of the array or the bfloat16 that the node was made from
     _library: str | None = field(default=None, init=False, compare=False, repr=False)
     _device: Any = field(default=None, init=False, compare=False, repr=False)  # None: the host
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "shape", tuple(int(n) for n in self.shape))
+        shape = tuple(None if n is None else int(n) for n in self.shape)
+        object.__setattr__(self, "shape", shape)
         given = self.dtype
         object.__setattr__(self, "dtype", dtype_name(given, f"node {self.name!r}"))
         if self.dtype == "bf16":
             object.__setattr__(self, "_library", leaves.library_of_bfloat16(given))
-        if any(n < 0 for n in self.shape):
-            raise ValueError(f"node {self.name!r}: the shape {self.shape} has a negative dimension")
+        if any(n is not None and n < 0 for n in shape):
+            raise ValueError(f"node {self.name!r}: the shape {shape} has a negative dimension")
+        if None in shape[1:]:
+            raise ValueError(f"node {self.name!r}: only the first dimension of {shape} may be None")
+        if None in shape:
+            self._set_defaults_of_raw_ids()
+        elif self.capacity is not None:
+            raise ValueError(
+                f"node {self.name!r}: only a table with raw ids has a capacity. Its shape begins "
+                f"with None, such as {(None, *shape[1:])}"
+            )
+
+    def _set_defaults_of_raw_ids(self) -> None:
+        capacity = _CAPACITY if self.capacity is None else self.capacity
+        if capacity < 1:
+            raise ValueError(f"node {self.name!r}: capacity is {capacity}, but must be at least 1")
+        capacity = int(unsigned(f"node {self.name!r}: capacity", capacity, 63))
+        object.__setattr__(self, "capacity", capacity)
+        object.__setattr__(self, "rows", self.rows or _RESERVED_ROWS)
 
 
 @dataclass(frozen=True)
@@ -98,10 +131,13 @@ class Job:
     Attributes:
         job_id: A random number. If the job is deleted and re-created, it has a different id. Pushes
             and pulls with this `Job` then raise NotFound.
+        reduction: None if the creator has named none, and a node has an optimizer other than `Add`.
         holds_weights: The job was created with `initial`.
         version: The version of the held weights, which is the newest round that they contain. None
             if the job holds no weights, or if its creator is still sending them.
         n_servers: The servers of a spread job, or of an elastic job's gradients.
+        optimizer: That of the nodes without one of their own. None if the job holds no weights.
+        stored_rows: From `describe()`: the rows in use, by the name of each table with raw ids.
     """
 
     part: Part
@@ -109,7 +145,7 @@ class Job:
     nodes: tuple[Node, ...]
     quorum: int
     grace: float
-    reduction: str
+    reduction: str | None
     accumulation: str
     non_finite: str
     durability: str
@@ -123,6 +159,8 @@ class Job:
     version: int | None = None
     spread: bool = False
     n_servers: int = 1
+    optimizer: optim.Optimizer | None = None
+    stored_rows: dict[str | int, int] = field(default_factory=dict, hash=False)
     # The structure of the tree that create_job() got
     _tree: Structure | None = field(default=None, compare=False, repr=False)
 
@@ -230,17 +268,20 @@ def _node_like(name: str, leaf: Any) -> Node:
 
 
 def node_array(nodes: tuple[Node, ...]) -> tuple[CData, list[dict[str, Any]]]:
-    """Returns a gf_node[], and the owner of its names and shapes, which must live as long."""
+    """Returns a gf_node[], and the owner of what it points to, which must live as long."""
     rows = [
         {
             "name": ffi.new("char[]", node.name.encode()),
-            "shape": ffi.new("uint64_t[]", node.shape),
+            "shape": ffi.new("uint64_t[]", [n or 0 for n in node.shape]),
             "ndim": len(node.shape),
             "dtype": CODES[node.dtype],
             "expected": unsigned(f"node {node.name!r}: expected", node.expected, 32),
             "frozen": not node.requires_grad,
             "auxiliary": bool(node.auxiliary),
             "rows": unsigned(f"node {node.name!r}: rows", node.rows, 32),
+            "capacity": node.capacity or 0,
+            "optimizer": optimizers.optimizer_to_c(node.optimizer, f"node {node.name!r}"),
+            "init": optimizers.uniform_to_c(node.init, f"node {node.name!r}"),
         }
         for node in nodes
     ]
@@ -257,8 +298,17 @@ def policy_code(name: str, value: str) -> int:
 
 def _node_of(node: CData) -> Node:
     shape = tuple(node.shape[0 : node.ndim])
-    dtype = NAMES[node.dtype]
-    return Node(to_str(node.name), shape, dtype, not node.frozen, node.expected, rows=node.rows)
+    return Node(
+        to_str(node.name),
+        (None, *shape[1:]) if node.capacity else shape,
+        NAMES[node.dtype],
+        not node.frozen,
+        node.expected,
+        rows=node.rows,
+        capacity=node.capacity or None,
+        init=optimizers.uniform_of(node.init),
+        optimizer=optimizers.optimizer_of(node.optimizer),
+    )
 
 
 def _round_of(info: CData) -> Round:
@@ -291,8 +341,18 @@ def job_of(handle: CData, place: JobAndPart, nodes: tuple[Node, ...] | None) -> 
     for policy, values in _POLICIES.items():
         names = {code: name for name, code in values.items()}
         rules[policy] = names[rules[policy]]
+    stored_rows: dict[str | int, int] = {}
     if nodes is None:
         nodes = tuple(_node_of(handle.nodes[i]) for i in range(handle.n_nodes))
+        for i, node in enumerate(nodes):
+            if node.capacity:
+                stored_rows[node.name or i] = handle.stored_rows[i]
+    optimizer = None
+    if handle.holds_weights:
+        optimizer = optimizers.optimizer_of(handle.optimizer) or optim.Add()
+        all_add = all(isinstance(node.optimizer or optimizer, optim.Add) for node in nodes)
+        if handle.sums_by_default and not all_add:
+            rules["reduction"] = None
     return Job(
         Part(job.decode(), to_str(handle.part), part.pointer.number if part else 0),
         nodes=nodes,
@@ -302,5 +362,7 @@ def job_of(handle: CData, place: JobAndPart, nodes: tuple[Node, ...] | None) -> 
         job_id=handle.id,
         holds_weights=handle.holds_weights,
         version=handle.version if handle.holds_weights and not handle.is_loading else None,
+        optimizer=optimizer,
+        stored_rows=stored_rows,
         **rules,
     )

@@ -7,7 +7,7 @@ A call finds its layout, copies a C array, and sets the addresses in the copy.
 
 import collections
 import functools
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 from gradfold._arrays import devices, dtypes, trees
@@ -93,6 +93,7 @@ class Layout:
     Attributes:
         is_whole_job: The structure names each node once, so it can also hold the job's sums.
         tables: The places of the leaves whose nodes are tables.
+        raw_tables: Those of `tables` that take raw ids.
     """
 
     def __init__(self, job: Job, structure: Structure):
@@ -104,6 +105,7 @@ class Layout:
         are_names = not keys.has_pairs(structure) and all(isinstance(key, str) for key in node_keys)
         self.is_whole_job = are_names and len(node_keys) == len(job.nodes)
         self.tables = tuple(place for place, node in enumerate(self.nodes) if node.rows)
+        self.raw_tables = tuple(place for place in self.tables if self.nodes[place].capacity)
         self._without: dict[tuple[int, ...], Layout] = {}
         self._with_tables: dict[tuple[int, ...], Layout] = {}
         self._latest_push: _CheckedPush | None = None
@@ -179,15 +181,26 @@ class Layout:
 
     # -- Pulls ------------------------------------------------------------------------------------
 
-    @functools.cached_property
-    def gradients(self) -> _Entries:
-        """The gf_gradient of each leaf of a pull, without the addresses."""
+    def places_of_tables(self, node_ids: Collection[int]) -> tuple[int, ...]:
+        """Returns the places of the tables that `rows` of a pull names."""
+        places = tuple(place for place in self.tables if self.ids[place] in node_ids)
+        if len(places) < len(node_ids):
+            missing = self.job.node(min(set(node_ids).difference(self.ids)))
+            raise ValueError(f"cannot pull rows of {missing.name!r}: `into` lacks this table")
+        return places
+
+    def check_pulled_once(self) -> None:
         if len(set(self.ids)) < len(self.ids):
             [(node_id, _)] = collections.Counter(self.ids).most_common(1)
             raise ValueError(
                 f"cannot pull {self.title(self.ids.index(node_id))} twice: give either its name "
                 "or its id"
             )
+
+    @functools.cached_property
+    def gradients(self) -> _Entries:
+        """The gf_gradient of each leaf of a pull, without the addresses."""
+        self.check_pulled_once()
         entries = ffi.new("gf_gradient[]", len(self.nodes))
         for entry, node_id, node in zip(entries, self.ids, self.nodes):
             entry.node, entry.dtype = node_id, CODES[node.dtype]

@@ -38,7 +38,8 @@ def tensors(layout: Layout, leaves: list[Any]) -> tuple[CData, Libraries, object
         borrowed.append(memory)
     for place in layout.tables:
         node_id, node = layout.ids[place], layout.nodes[place]
-        ids, values, leaf_type = rows.pushed(leaves[place], node)
+        what = f"cannot push to the table {node.name!r}"
+        ids, values, leaf_type = rows.pushed(leaves[place], node, what)
         dtype = node.dtype
         if leaf_type is not None:
             dtype = dtype_of_leaf(values.dtype, leaf_type, f"cannot push to {layout.title(place)}")
@@ -61,10 +62,7 @@ def gradients(
         asked: The ids of some tables among the leaves.
         targets: The program's array for each leaf, or None for new arrays.
     """
-    places = tuple(place for place in layout.tables if layout.ids[place] in asked)
-    if len(places) < len(asked):
-        missing = layout.job.node(min(asked.keys() - layout.ids))
-        raise ValueError(f"cannot pull rows of {missing.name!r}: `into` lacks this table")
+    places = layout.places_of_tables(asked)
     entries, row_entries = (
         ffi.new("gf_gradient[]", len(layout.ids)),
         ffi.new("gf_rows[]", len(places)),

@@ -23,18 +23,34 @@ _INT64 = np.dtype(np.int64)
 
 @dataclass(frozen=True, eq=False)
 class Rows:
-    """Changes to some rows of a table. In a push, it stands where the table's array would.
+    """Some rows of a table. In a push, it stands where the table's array would.
+
+    For a table with raw ids, it does so in `initial` and in the result of a whole pull, too.
 
     Attributes:
         ids: Indices of the table's first dimension, as an array or a list of integers with any
             shape. The values of a repeated id are all added. A push has at most 16,777,215 ids for
-            each table.
+            each table. A raw id is any int64. An id from 2**63 to 2**64 - 1, such as a hash, stands
+            for the int64 with the same bits.
         values: An array with a row for each id. For ids of the shape (4, 8) and a table of the
             shape (1000, 32), it has the shape (4, 8, 32).
     """
 
     ids: Any
     values: Any
+
+
+def _bits_of_integers(given: Any, what: str) -> Ids:
+    """For Python's integers, of which NumPy makes floats or objects if some exceed int64."""
+    objects = np.asarray(given, object)
+    bits = []
+    for number in objects.flat:
+        if not isinstance(number, (int, np.integer)):
+            raise TypeError(f"{what}: ids must be integers, not {type(number).__name__}")
+        if not -(2**63) <= int(number) < 2**64:
+            raise ValueError(f"{what}: the id {number} has more than 64 bits")
+        bits.append(int(number) % 2**64)
+    return np.array(bits, np.uint64).view(_INT64).reshape(objects.shape)
 
 
 def _checked_ids(given: Any, what: str) -> Ids:
@@ -44,6 +60,8 @@ def _checked_ids(given: Any, what: str) -> Ids:
     leaves.refuse_masked(given, what)
     leaves.refuse_freed(given, what)
     ids, leaf_type = leaves.any_to_numpy(given)
+    if ids.dtype.kind == "O" or (ids.dtype.kind == "f" and isinstance(given, (list, tuple))):
+        return _bits_of_integers(given, what)
     if ids.size > 0 and (ids.dtype.kind not in "iu" or leaf_type.detail):
         raise TypeError(f"{what}: ids must be integers, not {leaf_type.detail or ids.dtype}")
     return np.asarray(ids, _INT64, order="C")
@@ -54,7 +72,8 @@ def _checked_ids(given: Any, what: str) -> Ids:
 
 def _of_sparse(tensor: Any, table: Node, what: str) -> Rows:
     """Does not coalesce, because that would round the sum of a repeated row."""
-    if tensor.shape != table.shape:
+    length = tensor.shape[:1] if table.capacity else table.shape[:1]
+    if tensor.shape != (*length, *table.shape[1:]):
         raise errors.ShapeMismatch(f"{what}: shape {tuple(tensor.shape)}, expected {table.shape}")
     leaves.refuse_freed(tensor, what)
     tensor = tensor.detach()
@@ -82,9 +101,8 @@ def as_rows(leaf: Any, table: Node) -> Rows:
     return _of_sparse(leaf, table, what)
 
 
-def pushed(leaf: Rows, table: Node) -> tuple[Ids, NDArray[Any], LeafType | None]:
+def pushed(leaf: Rows, table: Node, what: str) -> tuple[Ids, NDArray[Any], LeafType | None]:
     """Returns n ids, their n rows, and the type of the rows unless they were Python's numbers."""
-    what = f"cannot push to the table {table.name!r}"
     ids = _checked_ids(leaf.ids, what)
     flat_shape = (ids.size, *table.shape[1:])
     leaf_type = None
@@ -147,7 +165,7 @@ def check_range(job: Job, ids_of_node: dict[int, Ids]) -> None:
     """For the pull of a push_pull(), which the server would refuse after counting the push."""
     for node_id, ids in ids_of_node.items():
         table = job.nodes[node_id]
-        if ids.size > 0 and ids.view(np.uint64).max() >= table.shape[0]:
+        if table.capacity is None and ids.size > 0 and ids.view(np.uint64).max() >= table.shape[0]:
             wrong = ids[(ids < 0) | (ids >= table.shape[0])][0]
             raise errors.InvalidArgument(
                 f"cannot pull row {wrong} of {table.name or node_id!r}: the table has "
