@@ -32,6 +32,9 @@ class LeafType(NamedTuple):
     detail: str = ""
 
 
+_OF_TORCH = LeafType("torch")
+
+
 def is_instance(leaf: object, module: str, name: str) -> bool:
     """Like isinstance(), for a class of a module that the program may not have imported."""
     return isinstance(leaf, getattr(sys.modules.get(module), name, ()))
@@ -126,6 +129,10 @@ def is_freed(leaf: Any) -> bool:
     """
     if not is_instance(leaf, "torch", "Tensor"):
         return False
+    if leaf.is_cpu and is_plain_tensor(leaf) and leaf.is_contiguous():  # the usual case
+        size = leaf.nbytes
+        end = leaf.storage_offset() * leaf.itemsize + size
+        return bool(size > 0 and end > leaf.untyped_storage().nbytes())
     if leaf.is_sparse:
         return is_freed(leaf._indices()) or is_freed(leaf._values())
     if is_sparse(leaf):
@@ -161,11 +168,13 @@ def _from_torch(tensor: Any) -> tuple[NDArray[Any], LeafType]:
     if tensor.is_quantized or tensor.is_meta:
         raise TypeError(f"the tensor is {'quantized' if tensor.is_quantized else 'without data'}")
     refuse_freed(tensor, "cannot read a tensor")
-    tensor = tensor.detach().cpu().resolve_conj().resolve_neg()
+    if type(tensor) is not torch.Tensor:  # `force` would not call the methods of a subclass
+        tensor = tensor.detach().cpu().resolve_conj().resolve_neg()
     try:
         # Without `force`, a ZeroTensor is refused. That is the gradient of torch.sgn().
-        return tensor.numpy(force=True), LeafType("torch")
+        return tensor.numpy(force=True), _OF_TORCH
     except TypeError:
+        tensor = tensor.detach().cpu().resolve_conj().resolve_neg()
         bits = tensor.view({1: torch.int8, 2: torch.int16, 4: torch.int32}[tensor.element_size()])
         name = str(tensor.dtype).removeprefix("torch.")
         return bits.numpy(force=True).view(f"u{tensor.element_size()}"), LeafType("torch", name)

@@ -17,19 +17,21 @@ from gradfold._client.sum_memory import SparesGetter
 
 def pushed(layout: Layout, leaves: list[Any], spares: SparesGetter) -> tuple[list[Any], Devices]:
     """Returns the leaves on the host, with `Rows` for each table, and the devices by node id."""
+    given = list(leaves)
     arrays = list(leaves)  # the ids of the tables follow, so that they share the wait
     for place in layout.tables:
-        given = rows.as_rows(leaves[place], layout.nodes[place])
-        arrays[place] = given.values
-        arrays.append(given.ids)
-    device_of_node = {}
-    if found := devices.devices_of(arrays):
-        spare_of_node, spare_at = spares(), {}
-        for place, node_id in enumerate(layout.ids):
-            if place in found:
-                device_of_node[node_id] = found[place]
-                spare_at[place] = spare_of_node["pushed", node_id]
-        arrays = devices.to_host(arrays, spare_at)
+        given[place] = rows.as_rows(leaves[place], layout.nodes[place])
+        arrays[place] = given[place].values
+        arrays.append(given[place].ids)
+    found = devices.devices_of(arrays)
+    if not found:
+        return given, {}
+    spare_of_node, spare_at, device_of_node = spares(), {}, {}
+    for place, node_id in enumerate(layout.ids):
+        if place in found:
+            device_of_node[node_id] = found[place]
+            spare_at[place] = spare_of_node["pushed", node_id]
+    arrays = devices.to_host(arrays, spare_at)
     for place in reversed(layout.tables):
         arrays[place] = rows.Rows(arrays.pop(), arrays[place])
     return arrays, device_of_node

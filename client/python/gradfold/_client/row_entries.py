@@ -7,12 +7,15 @@ the layout of the other leaves gives.
 from collections.abc import Mapping
 from typing import Any
 
-from gradfold._arrays.dtypes import dtype_of_leaf
+from gradfold._arrays.dtypes import NUMPY, dtype_of_leaf
 from gradfold._client import arrays, node_arrays, rows
 from gradfold._client.ffi import CODES, CData, ffi, lib
 from gradfold._client.layout import Layout
 from gradfold._client.sum_memory import SparesGetter, new_rows
 from gradfold._client.sum_types import Libraries
+
+# cffi would look up the name of a type in each call, which takes longer than the call itself.
+_SHAPE, _IDS, _BYTES = map(ffi.typeof, ("uint64_t[]", "int64_t[]", "char[]"))
 
 
 def _others(items: list[Any], places: tuple[int, ...]) -> list[Any]:
@@ -42,10 +45,11 @@ def tensors(layout: Layout, leaves: list[Any]) -> tuple[CData, Libraries, object
         ids, values, leaf_type = rows.pushed(leaves[place], node, what)
         dtype = node.dtype
         if leaf_type is not None:
-            dtype = dtype_of_leaf(values.dtype, leaf_type, f"cannot push to {layout.title(place)}")
             libraries[node_id] = leaf_type.library
-        shape = ffi.new("uint64_t[]", values.shape)  # its first dimension is that of the ids
-        ids_data, values_data = ffi.from_buffer(ids), ffi.from_buffer(values)
+            if values.dtype is not NUMPY[dtype]:
+                dtype = dtype_of_leaf(values.dtype, leaf_type, what)
+        shape = ffi.new(_SHAPE, values.shape)  # its first dimension is that of the ids
+        ids_data, values_data = ffi.from_buffer(_BYTES, ids), ffi.from_buffer(_BYTES, values)
         entries[count] = node_id, lib.GF_I64, shape, 1, ids_data
         entries[count + 1] = node_id, CODES[dtype], shape, values.ndim, values_data
         count += 2
@@ -79,17 +83,19 @@ def gradients(
             borrowed.append(memory)
         ffi.memmove(entries, whole, ffi.sizeof(whole))
         sums += whole_sums
+    spare_of = spares() if targets is None else {}
     for number, place in enumerate(places):
-        node, ids = layout.nodes[place], asked[layout.ids[place]]
+        node_id, node = layout.ids[place], layout.nodes[place]
+        ids = asked[node_id]
         shape = ids.shape + node.shape[1:]
         if targets is None:
-            array = new_rows(node, layout.ids[place], shape, spares)
+            array = new_rows(node, node_id, shape, spare_of)
         else:
             what = f"cannot pull {layout.title(place)}"
             array = arrays.memory_of(node_arrays.target(targets[place], node, shape, what))
         sums.insert(place, array if targets is None else targets[place])
-        data, ids_data = ffi.from_buffer(array), ffi.from_buffer("int64_t[]", ids)
-        entries[count + number] = layout.ids[place], CODES[node.dtype], data, len(data)
+        data, ids_data = ffi.from_buffer(_BYTES, array), ffi.from_buffer(_IDS, ids)
+        entries[count + number] = node_id, CODES[node.dtype], data, len(data)
         row_entries[number] = count + number, ids_data, ids.size
         borrowed += data, ids_data
     return sums, entries, row_entries, borrowed

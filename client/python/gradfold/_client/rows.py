@@ -2,7 +2,6 @@
 
 import math
 import sys
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,6 +18,7 @@ from gradfold._client.job import Job, Node
 Ids = NDArray[np.int64]
 
 _INT64 = np.dtype(np.int64)
+_OF_NUMPY = LeafType("numpy")
 
 
 @dataclass(frozen=True, eq=False)
@@ -40,6 +40,16 @@ class Rows:
     values: Any
 
 
+def _as_array(given: Any, what: str) -> tuple[NDArray[Any], LeafType]:
+    if type(given) is np.ndarray and given.dtype.isbuiltin == 1:  # the usual case
+        return given, _OF_NUMPY
+    leaves.refuse_masked(given, what)
+    try:
+        return leaves.any_to_numpy(given)
+    except TypeError as error:
+        raise TypeError(f"{what}: {error}") from None
+
+
 def _bits_of_integers(given: Any, what: str) -> Ids:
     """For Python's integers, of which NumPy makes floats or objects if some exceed int64."""
     objects = np.asarray(given, object)
@@ -55,11 +65,9 @@ def _bits_of_integers(given: Any, what: str) -> Ids:
 
 def _checked_ids(given: Any, what: str) -> Ids:
     """Returns ids in their shape, as the library needs them."""
-    if type(given) is np.ndarray and given.dtype == _INT64:  # the usual case
-        return np.asarray(given, order="C")
-    leaves.refuse_masked(given, what)
-    leaves.refuse_freed(given, what)
-    ids, leaf_type = leaves.any_to_numpy(given)
+    ids, leaf_type = _as_array(given, what)
+    if ids.dtype is _INT64:
+        return np.asarray(ids, order="C")
     if ids.dtype.kind == "O" or (ids.dtype.kind == "f" and isinstance(given, (list, tuple))):
         return _bits_of_integers(given, what)
     if ids.size > 0 and (ids.dtype.kind not in "iu" or leaf_type.detail):
@@ -104,14 +112,14 @@ def as_rows(leaf: Any, table: Node) -> Rows:
 def pushed(leaf: Rows, table: Node, what: str) -> tuple[Ids, NDArray[Any], LeafType | None]:
     """Returns n ids, their n rows, and the type of the rows unless they were Python's numbers."""
     ids = _checked_ids(leaf.ids, what)
-    flat_shape = (ids.size, *table.shape[1:])
     leaf_type = None
     if type(leaf.values) in (list, tuple, int, float):
         values = np.asarray(leaf.values, NUMPY[table.dtype])
     else:
-        leaves.refuse_masked(leaf.values, what)
-        leaves.refuse_freed(leaf.values, what)
-        values, leaf_type = leaves.any_to_numpy(leaf.values)
+        values, leaf_type = _as_array(leaf.values, what)
+    flat_shape = (ids.size,) + table.shape[1:]
+    if ids.ndim == 1 and values.shape == flat_shape:
+        return ids, np.asarray(values, order="C"), leaf_type
     shape = ids.shape + table.shape[1:]
     if values.shape not in (shape, flat_shape) and not values.size == math.prod(shape) == 0:
         raise errors.ShapeMismatch(
@@ -124,20 +132,25 @@ def pushed(leaf: Rows, table: Node, what: str) -> tuple[Ids, NDArray[Any], LeafT
 # -- Pulls ----------------------------------------------------------------------------------------
 
 
-def _named_nodes(job: Job, tree: Tree, path: Path) -> Iterator[tuple[int, Any]]:
+def _named_nodes(job: Job, tree: Tree, path: Path) -> list[tuple[int, Any]]:
     """A list can be a container, or ids. So a subtree is ids if its path is the name of a node."""
     container = trees.open_container(tree)
     if container is None:
         raise errors.UnknownNode(f"job {job.name} has no node named {trees.node_name(path)!r}")
+    named, node_ids = [], job._ids
     for key, child in container.children.items():
         if child is None:
             continue
-        is_id = not path and container.kind == "dict" and isinstance(key, (int, np.integer))
-        name = key if not path and key in job._ids else trees.node_name((*path, key))
-        if is_id or name in job._ids:
-            yield job.id(key if is_id else name), child
+        if not path and key in node_ids:
+            named.append((node_ids[key], child))
+        elif not path and container.kind == "dict" and isinstance(key, (int, np.integer)):
+            job.node(key)  # raises UnknownNode
+            named.append((int(key), child))
+        elif (name := trees.node_name((*path, key))) in node_ids:
+            named.append((node_ids[name], child))
         else:
-            yield from _named_nodes(job, child, (*path, key))
+            named += _named_nodes(job, child, (*path, key))
+    return named
 
 
 def asked(job: Job, rows: Tree) -> dict[int, Ids]:
@@ -145,10 +158,12 @@ def asked(job: Job, rows: Tree) -> dict[int, Ids]:
     if trees.open_container(rows) is None:
         raise TypeError(f"rows must be a dict such as {{'table': ids}}, not {type(rows).__name__}")
     ids_of_node = {}
-    named = list(_named_nodes(job, rows, ()))
-    on_host = devices.to_host([ids for _, ids in named])
-    for (node_id, _), ids in zip(named, on_host):
-        node = job.node(node_id)
+    named = _named_nodes(job, rows, ())
+    given = [ids for _, ids in named]
+    if devices.devices_of(given):
+        given = devices.to_host(given)
+    for (node_id, _), ids in zip(named, given):
+        node = job.nodes[node_id]
         what = f"cannot pull rows of node {node.name or node_id!r}"
         if not node.rows:
             raise errors.InvalidArgument(

@@ -7,6 +7,7 @@ array of its own costs more than its bytes. So small sums of one shape are the r
 
 import collections
 import itertools
+import math
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple
 
@@ -26,7 +27,7 @@ _BLOCK_BYTES_MAX = 512 << 10
 _PARTS_MAX = 8  # that have spare memory
 
 Spares = dict[Hashable, leases.Spare]  # a block has its first node's id. Any key gives a spare
-SparesGetter = Callable[[], Spares]  # is called only for large arrays
+SparesGetter = Callable[[], Spares]  # is called only for rows and large arrays
 
 
 class SparesOfClient:
@@ -51,15 +52,15 @@ class SparesOfClient:
                 self._of_part.pop(part, None)
 
 
-def new_rows(
-    node: Node, node_id: int, shape: tuple[int, ...], spares: SparesGetter
-) -> NDArray[Any]:
+def new_rows(node: Node, node_id: int, shape: tuple[int, ...], spares: Spares) -> NDArray[Any]:
     """Makes an uninitialized array for some rows of a table."""
-    size = arrays.bytes_of(shape, node.dtype)
+    dtype = NUMPY[node.dtype]
+    size = math.prod(shape) * dtype.itemsize
     if size <= _UNLEASED_BYTES_MAX:
-        return np.empty(shape, NUMPY[node.dtype])
-    lease = leases.lease(spares()["rows", node_id], leases.rounded_size(size))
-    return np.ndarray(shape, NUMPY[node.dtype], lease)
+        return np.empty(shape, dtype)
+    return np.ndarray(
+        shape, dtype, leases.lease(spares["rows", node_id], leases.rounded_size(size))
+    )
 
 
 class _Block(NamedTuple):
