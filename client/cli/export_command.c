@@ -26,7 +26,8 @@ const struct command_option export_options[] = {
      .help = "replace an existing file, unless a better backup would be lost"},
     {.name = "weights-only",
      .kind = OPTION_SWITCH,
-     .help = "of held weights, write only the model's tensors"},
+     .help = "of held weights, write only the model's tensors, without\n"
+             "the optimizer's state"},
     {.name = "subtree",
      .value = "KEY",
      .kind = OPTION_TEXT,
@@ -167,21 +168,26 @@ static gf_code export_version(struct export_plan plan, struct pulled_job *pulled
     struct pinned_version pinned;
     struct error write_error = {};
     gf_code code = weight_stream_open(&stream, &args, &pinned, error);
-    if (code != GF_OK) {
+    if (code == GF_OK)
+        *status = pulled_job_resize(pulled, pinned.stored_rows, pinned.job);
+    if (code == GF_OK && *status == STATUS_DONE)
+        code = weight_stream_start(stream, error);
+    if (code != GF_OK || *status != STATUS_DONE) {
         weight_stream_close(stream, error);
         return code;
     }
     const struct checkpoint_source source = weight_stream_source(stream);
     plan.options.source = &source;
     pulled->checkpoint.step = pinned.version;
-    plan.has_overflowed = pinned.has_overflowed;
+    plan.has_overflowed = pinned.job->has_overflowed;
+    const uint32_t overflowed_node = pinned.job->overflowed_node;
     *status = write_export(plan, &write_error);
     code = weight_stream_close(stream, error);
     if (code != GF_OK || *status != STATUS_DONE)
         return code;
-    if (pinned.has_overflowed)
+    if (plan.has_overflowed)
         print_failure(STATUS_DONE, "the weights of node %" PRIu32 " of job '%s' have overflowed",
-                      pinned.overflowed_node, pulled->job->name);
+                      overflowed_node, pulled->job->name);
     *status = print_result(&plan, &write_error);
     return GF_OK;
 }
@@ -218,6 +224,8 @@ static enum exit_status export_pulled(struct export_plan plan, struct pulled_job
     plan.checkpoint = &pulled->checkpoint;
     plan.options.content = pulled->content;
     plan.options.metadata = pulled->metadata;
+    plan.options.has_optimizers = job_has_optimizers(pulled->job);
+    plan.options.takes_any_length = pulled->follows_ids;
     plan.training = pulled->training;
     if (pulled->content == CONTENT_WEIGHTS)
         return export_weights(&plan, pulled, client);

@@ -2,12 +2,33 @@
  * export. The whole file is checked before the job is made. */
 #include <inttypes.h>
 
+#include "changed_settings.h"
 #include "command.h"
 #include "gradfold/witnessed.h"
 #include "imported_weights.h"
 #include "storage/checkpoint_file.h"
 
 const struct command_option import_options[] = {
+    {.name = "world-size",
+     .value = "N",
+     .kind = OPTION_COUNT,
+     .min = 1,
+     .max = UINT32_MAX,
+     .help = "change the number of workers. A job that waits for all\n"
+             "its workers still does so, unless --quorum is given"},
+    {.name = "quorum",
+     .value = "N",
+     .kind = OPTION_COUNT,
+     .min = 1,
+     .max = UINT32_MAX,
+     .help = "change the number of workers that a round needs"},
+    {.name = "set",
+     .value = "NUMBER",
+     .kind = OPTION_TEXT,
+     .help = "change a number of the job's optimizer, as in lr=0.01, or\n"
+             "of a node's own, as in user:lr=0.01 or 'layers.*:eps=1e-6'.\n"
+             "Can be repeated. The names are lr, weight_decay, momentum,\n"
+             "beta1, beta2, eps and initial_accumulator_value"},
     OPTION_SERVER,
     OPTION_TIMEOUT,
     OPTION_QUIET,
@@ -17,10 +38,7 @@ const struct command_option import_options[] = {
 static void print_imported(const char *job, const char *path, const struct checkpoint_file *file)
 {
     const gf_checkpoint *checkpoint = &file->checkpoint;
-    if (file->kind == CONTENT_WEIGHTS)
-        printf("job %s begins with version %" PRIu64 " of the weights in %s\n", job,
-               checkpoint->step, path);
-    else
+    if (file->kind == CONTENT_CHECKPOINT)
         printf("job %s begins with the state of %s after %" PRIu64 " step%s\n", job, path,
                checkpoint->step, text_plural(checkpoint->step));
     if (checkpoint_file_metadata(file, "run") != NULL)
@@ -73,10 +91,16 @@ enum exit_status import_command(const struct command_line *line)
     if (storage == NULL)
         return print_failure(STATUS_FILE, "cannot import job '%s': %s", job, reason.message);
     enum exit_status status = open_file(&file, storage, path);
+    if (status == STATUS_DONE && file.kind != CONTENT_WEIGHTS && changed_settings_are_given(line))
+        status =
+            print_failure(STATUS_USAGE,
+                          "cannot import '%s' with --world-size, --quorum or --set: it is the "
+                          "checkpoint of an elastic job, whose first worker gives the settings",
+                          path);
     if (status == STATUS_DONE)
         status = command_connect(line, &client);
     if (status == STATUS_DONE && file.kind == CONTENT_WEIGHTS)
-        status = import_weights(client, job, path, &file);
+        status = import_weights(line, client, &file);
     else if (status == STATUS_DONE)
         status = import_checkpoint(client, job, &file);
     gf_close(client);

@@ -5,6 +5,6 @@
 #include "command.h"
 #include "storage/checkpoint_file.h"
 
-/* Prints its error. file: from checkpoint_file_open(). */
-enum exit_status import_weights(gf_client *client, const char *job, const char *path,
+/* Prints its result or its error. line: of `gradfoldctl import`. file: from checkpoint_file_open(). */
+enum exit_status import_weights(const struct command_line *line, gf_client *client,
                                 struct checkpoint_file *file);

@@ -10,6 +10,7 @@
 #include "job_parts.h"
 #include "job_settings.h"
 #include "storage/checkpoint_folder.h"
+#include "weight_arrays.h"
 
 /* -- Connections. All functions print their errors. -- */
 
@@ -154,6 +155,17 @@ static json_t *rounds_json(const gf_job *job)
     return rounds;
 }
 
+/* The settings, with the rows in use. */
+static json_t *spec_json(const gf_job *job)
+{
+    json_t *spec = job_settings_json(job);
+    for (size_t id = 0; id < job->n_nodes; id++)
+        if (job->nodes[id].capacity > 0)
+            json_object_set_new(json_array_get(json_object_get(spec, "nodes"), id), "stored_rows",
+                                json_integer((json_int_t)job->stored_rows[id]));
+    return spec;
+}
+
 static void print_elastic_rules(const gf_job *job)
 {
     printf("job %s: elastic, %" PRIu32 " micro-batch%s in a step, keeps the means of %" PRIu32
@@ -173,13 +185,36 @@ static struct short_text kept_text(const gf_job *job)
                        text_plural(job->retain_rounds));
 }
 
+static bool takes_gradients(const gf_optimizer *optimizer)
+{
+    return optimizer != nullptr && optimizer_takes_gradients((enum optimizer_kind)optimizer->kind);
+}
+
+static const char *reduction_text(const gf_job *job)
+{
+    for (size_t id = 0; id < job->n_nodes && job->sums_by_default; id++)
+        if (takes_gradients(optimizer_of_node(&job->nodes[id], job->optimizer)))
+            return "mean of gradients, sum of changes";
+    return job->reduction == GF_MEAN ? "mean" : "sum";
+}
+
+static void print_optimizer_after(const char *before, const gf_optimizer *optimizer)
+{
+    json_auto_t *settings = optimizer_json(optimizer);
+    fputs(before, stdout);
+    print_optimizer(stdout, settings);
+}
+
 static void print_rules(const gf_job *job)
 {
     printf("job %s: %" PRIu32 " worker%s, %s, %s, %s NaN and infinity, %s\n", job->name,
-           job->world_size, text_plural(job->world_size),
-           job->reduction == GF_MEAN ? "mean" : "sum",
+           job->world_size, text_plural(job->world_size), reduction_text(job),
            job->accumulation == GF_IN_ORDER ? "in order of arrival" : "exact",
            job->non_finite == GF_PROPAGATE ? "accepts" : "refuses", kept_text(job).text);
+    if (job->optimizer != nullptr) {
+        print_optimizer_after("the optimizer is ", job->optimizer);
+        puts("");
+    }
     if (job->spread)
         printf("the job is spread over %" PRIu32 " server%s\n", job->n_servers,
                text_plural(job->n_servers));
@@ -203,9 +238,26 @@ static int name_column_width(const gf_job *job)
 static void print_shape(const gf_node *node)
 {
     printf("[");
-    for (size_t i = 0; i < node->ndim; i++)
-        printf("%s%" PRIu64, i > 0 ? "," : "", node->shape[i]);
-    puts("]");
+    for (size_t i = 0; i < node->ndim; i++) {
+        if (i == 0 && node->capacity > 0)
+            printf("raw ids");
+        else
+            printf("%s%" PRIu64, i > 0 ? "," : "", node->shape[i]);
+    }
+    printf("]");
+}
+
+/* What only some nodes of held weights have. */
+static void print_node_settings(const gf_node *node, uint64_t stored_rows)
+{
+    if (node->capacity > 0)
+        printf("  %s of %s rows in use", text_count(stored_rows).text,
+               text_count(node->capacity).text);
+    if (node->optimizer != nullptr)
+        print_optimizer_after("  ", node->optimizer);
+    if (node->init != nullptr)
+        printf("  Uniform(%.15g, %.15g, seed=%" PRIu64 ")", node->init->low, node->init->high,
+               node->init->seed);
 }
 
 static void print_nodes(const gf_job *job)
@@ -226,6 +278,8 @@ static void print_nodes(const gf_job *job)
         printf("%6" PRIu64 "  %-*s  %-8s  %-22s  ", id, width, node->name,
                gf_dtype_name(node->dtype), ready.text);
         print_shape(node);
+        print_node_settings(node, job->stored_rows[id]);
+        puts("");
     }
 }
 
@@ -244,7 +298,7 @@ static void print_gradient_size(const gf_job *job, uint64_t id, const gf_node *f
     }
     /* A flat node may be a slice, and the next slice on this server may be of a different array. */
     if (job->n_servers > 1) {
-        puts("unknown to this server");
+        printf("unknown to this server");
         return;
     }
     uint64_t elements = first->shape[0], slices = 1;
@@ -253,7 +307,7 @@ static void print_gradient_size(const gf_job *job, uint64_t id, const gf_node *f
     if (slices == 1)
         print_shape(first);
     else /* no server knows the shape of a gradient that is cut */
-        printf("%" PRIu64 " elements\n", elements);
+        printf("%" PRIu64 " elements", elements);
 }
 
 /* Prints the arrays of an elastic job's program. The loop adds auxiliary nodes for its own use. */
@@ -273,6 +327,7 @@ static void print_gradients(const gf_job *job)
             continue;
         printf("%-*s  %-8s  ", width, node->name, gf_dtype_name(node->dtype));
         print_gradient_size(job, id, node);
+        puts("");
     }
 }
 
@@ -331,8 +386,8 @@ enum exit_status describe_command(const struct command_line *line)
     if (status == STATUS_DONE && command_line_on(line, "json")) {
         json_t *spread =
             job->spread ? json_pack("{s:I}", "servers", (json_int_t)job->n_servers) : NULL;
-        status = print_json(json_pack("{s:o, s:o*, s:o}", "spec", job_settings_json(job), "spread",
-                                      spread, "rounds", rounds_json(job)),
+        status = print_json(json_pack("{s:o, s:o*, s:o}", "spec", spec_json(job), "spread", spread,
+                                      "rounds", rounds_json(job)),
                             JSON_COMPACT);
     } else if (status == STATUS_DONE) {
         const bool is_elastic = has_checkpoint_part(client, job);

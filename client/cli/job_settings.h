@@ -5,18 +5,33 @@
 #include <gradfold/gradfold.h>
 #include <jansson.h>
 
+#include "base/optimizer.h"
 #include "output.h"
 
 /* NULL: there is no memory. */
 json_t *job_settings_json(const gf_job *job);
 
-/* Sets the rules that a job with held weights can choose. Returns false if one is missing or wrong. */
-bool job_settings_read_rules(json_t *settings, gf_job_args *args);
+/* Does the job have an optimizer, raw ids or `init`, which releases up to 0.19 do not know? */
+bool job_has_optimizers(const gf_job *job);
+
+/* NULL without an optimizer. */
+json_t *optimizer_json(const gf_optimizer *optimizer);
+
+/* Prints what optimizer_json() has made, such as "SGD(lr=0.1, momentum=0.9)". */
+void print_optimizer(FILE *out, const json_t *optimizer);
+
+double *optimizer_number_in(gf_optimizer *optimizer, enum optimizer_number number);
+
+/* Sets the rules that a job with held weights can choose. Returns false if one is missing or wrong.
+ * optimizer: the memory of args->optimizer. */
+bool job_settings_read_rules(json_t *settings, gf_job_args *args, gf_optimizer *optimizer);
 
 size_t job_settings_count_nodes(const json_t *settings);
 
-/* Sets all but the dtype and the shape. The name is borrowed from `settings`. */
-bool job_settings_read_node(json_t *settings, size_t id, gf_node *node);
+/* Sets all but the dtype and the shape. The name is borrowed from `settings`. optimizer, init: the
+ * memory of the node's pointers. */
+bool job_settings_read_node(json_t *settings, size_t id, gf_node *node, gf_optimizer *optimizer,
+                            gf_uniform *init);
 
 /* The node's name, or else one such as "#3", which is written to `memory`. */
 const char *tensor_name_of_node(const gf_node *node, size_t id, struct short_text *memory);

@@ -51,9 +51,10 @@ static const struct command commands[] = {
     {"import", "create a job from exported weights or a checkpoint", "JOB FILE", "JOB", 2,
      "Creates a new job from a file that `gradfoldctl export` has written. FILE may be\n"
      "a URL, and JOB must be a name that is not in use. Held weights keep their\n"
-     "version and the settings of their job. Elastic workers resume at the step of the\n"
-     "checkpoint, and the first one determines the number of micro-batches and the\n"
-     "other settings. An export of sums cannot be imported.",
+     "version, their optimizer's state, and all settings that no option changes.\n"
+     "Elastic workers resume at the step of the checkpoint, and the first one\n"
+     "determines the number of micro-batches and the other settings. An export of sums\n"
+     "cannot be imported.",
      RUN(import), .path_operand = "FILE"},
     {"jobs", "list the jobs", "", NULL, 0, "Lists the names of all jobs, one per line.", RUN(jobs)},
     {"ping", "test the connection to the server", "", NULL, 0,
@@ -63,7 +64,8 @@ static const struct command commands[] = {
     {"status", "show the state of servers and jobs", "[JOB]", NULL, 1,
      "Shows the step, the loss, the live workers and any problems of each elastic job.\n"
      "For push-and-pull jobs, it shows which workers have not pushed yet, and the\n"
-     "version and size of held weights. If you name a JOB, it also lists its rounds.",
+     "version, size, optimizers and stored rows of held weights. If you name a JOB, it\n"
+     "also lists its rounds.",
      RUN(status)},
     {"top", "show the state continuously, with rates", "", NULL, 0,
      "Continuously shows the state of the server and its jobs, with GB/s and rounds\n"

@@ -7,6 +7,7 @@
 #include "command.h"
 #include "job_parts.h"
 #include "storage/arrays.h"
+#include "weight_arrays.h"
 
 /* A file with only one of the parts would look like a backup of the whole job. */
 static enum exit_status refuse_parts(const char *job)
@@ -42,14 +43,6 @@ static enum exit_status check_has_values(const gf_job *job)
     return STATUS_DONE;
 }
 
-static uint64_t elements_of_array(const gf_array *array)
-{
-    uint64_t elements = 1;
-    for (size_t i = 0; i < array->ndim; i++)
-        elements *= array->shape[i];
-    return elements;
-}
-
 static enum exit_status read_given_names(struct pulled_job *pulled)
 {
     json_error_t reason;
@@ -64,34 +57,93 @@ static enum exit_status read_given_names(struct pulled_job *pulled)
                          pulled->job->name, reason.text);
 }
 
-/* Makes an array and a gradient for each node that the file will have. */
-static enum exit_status allocate_arrays(struct pulled_job *pulled, const char *subtree)
+/* Which arrays the file will have. */
+struct array_choice {
+    const char *subtree;
+    bool has_state;
+};
+
+/* Appends an array of a node and its gradient, unless the file will not have it. Returns false
+ * without memory. */
+static bool add_array(struct pulled_job *pulled, struct array_choice choice, uint32_t id,
+                      enum array_kind kind)
 {
     const gf_job *job = pulled->job;
+    const gf_node *node = &job->nodes[id];
+    const gf_optimizer *optimizer = optimizer_of_node(node, job->optimizer);
+    struct short_text id_name;
+    const char *name = tensor_name_of_node(node, id, &id_name);
+    const char *given_name = json_string_value(json_object_get(pulled->given_names, name));
+    if (given_name != NULL)
+        name = given_name;
+    const bool is_wanted = choice.has_state || kind == ARRAY_WEIGHTS || kind == ARRAY_IDS;
+    if (!is_wanted || node->frozen || !weight_array_exists(node, optimizer, kind) ||
+        name_in_subtree(name, choice.subtree) == NULL)
+        return true;
+    const gf_array weights = {.dtype = node->dtype,
+                              .shape = node->capacity > 0 ? pulled->shapes[id] : node->shape,
+                              .ndim = node->ndim};
+    const size_t index = pulled->checkpoint.state.n_arrays++;
+    gf_array *array = &pulled->arrays[index];
+    *array = weight_array_like(&weights, optimizer, kind);
+    array->name = weight_array_name(name, optimizer, kind);
+    const uint64_t bytes = gf_dtype_bytes(array->dtype, elements_of_array(array));
+    array->data = job->holds_weights ? NULL : malloc(bytes + 1);
+    pulled->gradients[index] = (gf_gradient){
+        .node = array_id(id, kind), .dtype = array->dtype, .data = array->data, .bytes = bytes};
+    pulled->follows_ids[index] = weight_array_follows_ids(node, kind);
+    return array->name != NULL && (array->data != NULL || job->holds_weights);
+}
+
+/* In the order of "Arrays" in docs/reference/protocol.md. Returns false without memory. */
+static bool add_arrays(struct pulled_job *pulled, struct array_choice choice)
+{
+    static const struct {
+        size_t n_kinds;
+        enum array_kind kinds[4];
+        bool follows_ids;
+    } sections[] = {
+        {1, {ARRAY_WEIGHTS}, false},
+        {3, {ARRAY_FIRST_STATE, ARRAY_SECOND_STATE, ARRAY_STEPS}, false},
+        {4, {ARRAY_WEIGHTS, ARRAY_IDS, ARRAY_FIRST_STATE, ARRAY_SECOND_STATE}, true},
+    };
+    bool is_ok = true;
+    for (size_t s = 0; s < sizeof sections / sizeof *sections; s++)
+        for (uint32_t id = 0; id < pulled->job->n_nodes; id++)
+            for (size_t k = 0; k < sections[s].n_kinds && is_ok; k++) {
+                const enum array_kind kind = sections[s].kinds[k];
+                if (weight_array_follows_ids(&pulled->job->nodes[id], kind) ==
+                    sections[s].follows_ids)
+                    is_ok = add_array(pulled, choice, id, kind);
+            }
+    return is_ok;
+}
+
+static enum exit_status allocate_arrays(struct pulled_job *pulled, struct array_choice choice)
+{
+    const gf_job *job = pulled->job;
+    const char *subtree = choice.subtree;
     gf_state *state = &pulled->checkpoint.state;
-    state->arrays = pulled->arrays = calloc(job->n_nodes + 1, sizeof *pulled->arrays);
-    pulled->gradients = calloc(job->n_nodes + 1, sizeof *pulled->gradients);
-    pulled->id_names = calloc(job->n_nodes + 1, sizeof *pulled->id_names);
-    if (pulled->arrays == NULL || pulled->gradients == NULL || pulled->id_names == NULL)
+    const size_t n_max = job->n_nodes * ARRAY_KINDS + 1;
+    state->arrays = pulled->arrays = calloc(n_max, sizeof *pulled->arrays);
+    pulled->gradients = calloc(n_max, sizeof *pulled->gradients);
+    pulled->follows_ids = calloc(n_max, sizeof *pulled->follows_ids);
+    pulled->shapes = (uint64_t **)calloc(job->n_nodes + 1, sizeof *pulled->shapes);
+    if (pulled->arrays == NULL || pulled->gradients == NULL || pulled->follows_ids == NULL ||
+        pulled->shapes == NULL)
         return print_no_memory();
     for (size_t id = 0; id < job->n_nodes; id++) {
         const gf_node *node = &job->nodes[id];
-        const char *name = tensor_name_of_node(node, id, &pulled->id_names[id]);
-        const char *given_name = json_string_value(json_object_get(pulled->given_names, name));
-        gf_array array = {.name = given_name != NULL ? given_name : name,
-                          .dtype = node->dtype,
-                          .shape = node->shape,
-                          .ndim = node->ndim};
-        if (node->frozen || name_in_subtree(array.name, subtree) == NULL)
+        if (node->capacity == 0)
             continue;
-        const uint64_t bytes = gf_dtype_bytes(node->dtype, elements_of_array(&array));
-        array.data = job->holds_weights ? NULL : malloc(bytes + 1);
-        if (array.data == NULL && !job->holds_weights)
+        pulled->shapes[id] = calloc(node->ndim + 1, sizeof *node->shape);
+        if (pulled->shapes[id] == NULL)
             return print_no_memory();
-        pulled->gradients[state->n_arrays] =
-            (gf_gradient){.node = id, .data = array.data, .bytes = bytes};
-        pulled->arrays[state->n_arrays++] = array;
+        for (size_t d = 1; d < node->ndim; d++)
+            pulled->shapes[id][d] = node->shape[d];
     }
+    if (!add_arrays(pulled, choice))
+        return print_no_memory();
     if (state->n_arrays > 0)
         return STATUS_DONE;
     if (subtree != NULL)
@@ -138,16 +190,25 @@ static enum exit_status pull_sums(struct pulled_job *pulled, gf_client *client)
     return status;
 }
 
-/* value NULL: the file lacks this key. */
+/* Replaces an earlier value of the key. value NULL: the file lacks this key. */
 static void add_metadata(struct pulled_job *pulled, const char *key, const char *value)
 {
     const char **pair = pulled->metadata;
     if (value == NULL)
         return;
-    while (*pair != NULL)
+    while (*pair != NULL && strcmp(*pair, key) != 0)
         pair += 2;
     pair[0] = key;
     pair[1] = value;
+}
+
+static enum exit_status write_settings(struct pulled_job *pulled, const gf_job *job)
+{
+    json_auto_t *settings = job_settings_json(job);
+    free(pulled->settings);
+    pulled->settings = json_dumps(settings, JSON_COMPACT);
+    add_metadata(pulled, SETTINGS_KEY, pulled->settings);
+    return pulled->settings != NULL ? STATUS_DONE : print_no_memory();
 }
 
 /* A file with only the weights names its training, too, so that no other one replaces it. */
@@ -162,12 +223,24 @@ static enum exit_status record_settings(struct pulled_job *pulled, const char *p
     }
     if (is_weights_only)
         return STATUS_DONE;
-    json_auto_t *settings = job_settings_json(job);
-    pulled->settings = json_dumps(settings, JSON_COMPACT);
-    add_metadata(pulled, SETTINGS_KEY, pulled->settings);
+    const enum exit_status status = write_settings(pulled, job);
     add_metadata(pulled, PART_KEY, part);
     add_metadata(pulled, GIVEN_NAMES_KEY, job->given_names);
-    return pulled->settings != NULL ? STATUS_DONE : print_no_memory();
+    return status;
+}
+
+enum exit_status pulled_job_resize(struct pulled_job *pulled, const uint64_t *stored_rows,
+                                   const gf_job *now)
+{
+    for (size_t i = 0; i < pulled->checkpoint.state.n_arrays; i++) {
+        const uint32_t id = array_node(pulled->gradients[i].node);
+        const gf_array *array = &pulled->arrays[i];
+        if (!pulled->follows_ids[i])
+            continue;
+        pulled->shapes[id][0] = stored_rows[id];
+        pulled->gradients[i].bytes = gf_dtype_bytes(array->dtype, elements_of_array(array));
+    }
+    return pulled->settings != NULL ? write_settings(pulled, now) : STATUS_DONE;
 }
 
 enum exit_status pulled_job_read(struct pulled_job *pulled, const struct command_line *line,
@@ -198,7 +271,8 @@ enum exit_status pulled_job_read(struct pulled_job *pulled, const struct command
     if (status == STATUS_DONE && is_weights_only)
         status = read_given_names(pulled);
     if (status == STATUS_DONE)
-        status = allocate_arrays(pulled, subtree);
+        status = allocate_arrays(
+            pulled, (struct array_choice){subtree, subtree == NULL && !is_weights_only});
     if (status == STATUS_DONE && !pulled->job->holds_weights)
         status = pull_sums(pulled, client);
     if (status == STATUS_DONE)
@@ -208,11 +282,16 @@ enum exit_status pulled_job_read(struct pulled_job *pulled, const struct command
 
 void pulled_job_free(struct pulled_job *pulled)
 {
-    for (size_t i = 0; i < pulled->checkpoint.state.n_arrays; i++)
+    for (size_t i = 0; i < pulled->checkpoint.state.n_arrays; i++) {
         free(pulled->arrays[i].data);
+        free((void *)(uintptr_t)pulled->arrays[i].name);
+    }
+    for (size_t id = 0; pulled->shapes != NULL && id < pulled->job->n_nodes; id++)
+        free(pulled->shapes[id]);
+    free((void *)pulled->shapes);
     free(pulled->arrays);
     free(pulled->gradients);
-    free(pulled->id_names);
+    free(pulled->follows_ids);
     json_decref(pulled->given_names);
     free(pulled->settings);
     gf_job_free(pulled->job);

@@ -10,8 +10,8 @@
 #define GIVEN_NAMES_KEY "given_names" /* metadata: gf_job.given_names */
 
 struct pulled_job {
-    /* The arrays have the order of the nodes. Held weights have no step and no data here, because
-     * they come from a weight_stream. */
+    /* The arrays have the order in which the server gives pieces. Held weights have no step and no
+     * data here, because they come from a weight_stream. */
     gf_checkpoint checkpoint;
     enum file_content content;
     const char *metadata[9];    /* for checkpoint_file_options */
@@ -19,11 +19,12 @@ struct pulled_job {
     gf_job *job;
     const gf_part *part;    /* NULL: the job has no parts */
     gf_gradient *gradients; /* what is pulled for each array */
+    bool *follows_ids;      /* of each array: see weight_array_follows_ids() */
 
     /* The memory that the fields above point to. */
     struct named_part named;
-    gf_array *arrays;
-    struct short_text *id_names; /* of the nodes that have no name, by their ids */
+    gf_array *arrays;  /* with their names */
+    uint64_t **shapes; /* of the tables with raw ids, by their nodes: with the stored rows */
     json_t *given_names;
     char *settings;
 };
@@ -32,5 +33,10 @@ struct pulled_job {
  * the job must have no parts. Call pulled_job_free() after each result. */
 enum exit_status pulled_job_read(struct pulled_job *pulled, const struct command_line *line,
                                  gf_client *client);
+
+/* Takes the sizes of the version that a weight_stream has pinned. stored_rows: for each node. now: the
+ * job since then. It may have grown, and an older capacity could be too small for the rows. */
+enum exit_status pulled_job_resize(struct pulled_job *pulled, const uint64_t *stored_rows,
+                                   const gf_job *now);
 
 void pulled_job_free(struct pulled_job *pulled);

@@ -6,6 +6,7 @@
 #include <stdlib.h>
 #include <sys/param.h>
 
+#include "base/optimizer.h"
 #include "gradfold/pieces.h"
 #include "interrupt.h"
 
@@ -30,11 +31,14 @@ struct weight_stream {
     struct weight_stream_args args;
     pthread_t thread;
     bool has_thread;
+    uint64_t *stored_rows; /* of each node, in the pinned version */
+    gf_job *pinned_job;
 
     /* Only for the thread that pulls. */
     size_t node;         /* the index in args.nodes at which the next piece begins */
     uint64_t node_bytes; /* of that node, which are pulled already */
     size_t piece_bytes;
+    bool is_pinned;
     uint64_t version;
     gf_gradient shares[PIECE_NODES_MAX];
 
@@ -76,7 +80,7 @@ static size_t stream_plan_piece(struct weight_stream *stream, size_t bytes_max,
     size_t n = 0;
     while (n < PIECE_NODES_MAX && stream_has_more(stream)) {
         const gf_gradient *whole = &stream->args.nodes[stream->node];
-        const uint64_t size = gf_dtype_bytes(stream->args.job->nodes[whole->node].dtype, 1);
+        const uint64_t size = gf_dtype_bytes(whole->dtype, 1);
         const uint64_t elements =
             MIN(whole->bytes - stream->node_bytes, bytes_max - piece->bytes) / size;
         if (elements == 0)
@@ -105,38 +109,67 @@ static void stream_append(struct weight_stream *stream, struct queued_piece *pie
     pthread_mutex_unlock(&stream->mutex);
 }
 
-static gf_code stream_pull(struct weight_stream *stream, size_t bytes_max, bool begins,
-                           gf_error *error)
+/* Pulls the first n of stream->shares. The first piece pins the version. */
+static gf_code stream_pull_shares(struct weight_stream *stream, size_t n, gf_piece_range range,
+                                  gf_error *error)
 {
     const gf_job *job = stream->args.job;
-    struct queued_piece *piece = malloc(sizeof *piece + bytes_max);
-    if (piece == nullptr)
-        return stream_fail(error, GF_CLIENT_NO_MEMORY, "no memory for a piece of the weights");
-    *piece = (struct queued_piece){};
-    gf_piece_range range = {.begins = begins};
     const gf_pull_args args = {.size = sizeof args,
                                .job = job->name,
                                .part = stream->args.part,
                                .job_id = job->id,
                                .round = GF_NEWEST_ROUND,
                                .gradients = stream->shares,
-                               .n_gradients = stream_plan_piece(stream, bytes_max, piece, &range),
+                               .n_gradients = n,
                                .no_wait = job->is_loading};
     gf_pull_result result = {};
+    range.begins = !stream->is_pinned;
     const gf_code code = gf_pull_piece(*stream->args.client, &args, &range, &result, error);
-    if (code != GF_OK) {
-        free(piece);
-        return code;
+    if (code == GF_OK) {
+        stream->is_pinned = true;
+        stream->version = result.round;
     }
-    stream->version = result.round;
-    stream_append(stream, piece);
-    return GF_OK;
+    return code;
+}
+
+static gf_code stream_pull(struct weight_stream *stream, size_t bytes_max, gf_error *error)
+{
+    struct queued_piece *piece = malloc(sizeof *piece + bytes_max);
+    if (piece == nullptr)
+        return stream_fail(error, GF_CLIENT_NO_MEMORY, "no memory for a piece of the weights");
+    *piece = (struct queued_piece){};
+    gf_piece_range range = {};
+    const size_t n = stream_plan_piece(stream, bytes_max, piece, &range);
+    const gf_code code = stream_pull_shares(stream, n, range, error);
+    if (code == GF_OK)
+        stream_append(stream, piece);
+    else
+        free(piece);
+    return code;
+}
+
+static gf_code stream_pull_counts(struct weight_stream *stream, gf_error *error)
+{
+    const gf_job *job = stream->args.job;
+    gf_code code = GF_OK;
+    size_t n = 0;
+    for (uint32_t id = 0; id < job->n_nodes && code == GF_OK; id++) {
+        if (job->nodes[id].capacity > 0)
+            stream->shares[n++] = (gf_gradient){.node = array_id(id, ARRAY_COUNT),
+                                                .data = &stream->stored_rows[id],
+                                                .bytes = sizeof(uint64_t)};
+        if (n == PIECE_NODES_MAX || (n > 0 && id + 1 == job->n_nodes)) {
+            code = stream_pull_shares(stream, n, (gf_piece_range){.elements = n}, error);
+            n = 0;
+        }
+    }
+    return code;
 }
 
 static gf_code stream_pull_timed(struct weight_stream *stream, gf_error *error)
 {
     const double began_s = clock_seconds();
-    const gf_code code = stream_pull(stream, stream->piece_bytes, false, error);
+    const gf_code code = stream_pull(stream, stream->piece_bytes, error);
     const double seconds = MAX(clock_seconds() - began_s, PIECE_SECONDS / PIECE_GROWTH_MAX);
     const size_t bytes = (size_t)((double)stream->piece_bytes * PIECE_SECONDS / seconds);
     stream->piece_bytes = MIN(MAX(bytes, PIECE_BYTES_MIN), GF_PIECE_BYTES_MAX);
@@ -172,7 +205,7 @@ static void *stream_run(void *context)
         const bool has_room = stream_await_room(stream, n_extra < EXTRA_PIECES_MAX);
         n_extra = has_room ? 0 : n_extra + 1;
         code = has_room ? stream_pull_timed(stream, &error)
-                        : stream_pull(stream, PIECE_BYTES_MIN, false, &error);
+                        : stream_pull(stream, PIECE_BYTES_MIN, &error);
     }
     gf_client *finished = nullptr;
     pthread_mutex_lock(&stream->mutex);
@@ -193,19 +226,18 @@ static gf_code stream_pin(struct weight_stream *stream, struct pinned_version *p
                           gf_error *error)
 {
     const struct weight_stream_args *args = &stream->args;
-    gf_job *now = nullptr;
-    gf_code code = GF_OK;
-    if (stream_has_more(stream))
-        code = stream_pull(stream, PIECE_BYTES_MIN, true, error);
+    stream->stored_rows = calloc(args->job->n_nodes + 1, sizeof *stream->stored_rows);
+    if (stream->stored_rows == nullptr)
+        return stream_fail(error, GF_CLIENT_NO_MEMORY, "no memory for an export");
+    gf_code code = stream_pull_counts(stream, error);
+    if (code == GF_OK && !stream->is_pinned && stream_has_more(stream))
+        code = stream_pull(stream, PIECE_BYTES_MIN, error);
     if (code == GF_OK)
-        code = gf_job_describe(*args->client, args->job->name, args->part, GF_DEFAULT_TIMEOUT, &now,
-                               error);
-    if (code == GF_OK && now->id != args->job->id)
+        code = gf_job_describe(*args->client, args->job->name, args->part, GF_DEFAULT_TIMEOUT,
+                               &stream->pinned_job, error);
+    if (code == GF_OK && stream->pinned_job->id != args->job->id)
         code = stream_fail(error, GF_NOT_FOUND, "the job was deleted");
-    if (code == GF_OK)
-        *pinned =
-            (struct pinned_version){stream->version, now->has_overflowed, now->overflowed_node};
-    gf_job_free(now);
+    *pinned = (struct pinned_version){stream->version, stream->stored_rows, stream->pinned_job};
     return code;
 }
 
@@ -223,10 +255,14 @@ gf_code weight_stream_open(struct weight_stream **stream, const struct weight_st
     const gf_interrupt_check earlier_check = gf_interrupt_set_check(args->is_interrupted);
     const gf_code code = stream_pin(made, pinned, error);
     gf_interrupt_set_check(earlier_check);
-    if (code != GF_OK)
-        return code;
-    made->has_thread = pthread_create(&made->thread, nullptr, stream_run, made) == 0;
-    return made->has_thread ? GF_OK : stream_fail(error, GF_CLIENT_SYSTEM, "cannot start a thread");
+    return code;
+}
+
+gf_code weight_stream_start(struct weight_stream *stream, gf_error *error)
+{
+    stream->has_thread = pthread_create(&stream->thread, nullptr, stream_run, stream) == 0;
+    return stream->has_thread ? GF_OK
+                              : stream_fail(error, GF_CLIENT_SYSTEM, "cannot start a thread");
 }
 
 /* -- Taking -- */
@@ -287,6 +323,8 @@ gf_code weight_stream_close(struct weight_stream *stream, gf_error *error)
         free(piece);
     }
     free(stream->taken);
+    free(stream->stored_rows);
+    gf_job_free(stream->pinned_job);
     pthread_cond_destroy(&stream->changed);
     pthread_mutex_destroy(&stream->mutex);
     free(stream);

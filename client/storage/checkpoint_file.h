@@ -35,6 +35,9 @@ struct checkpoint_file_options {
      * names. Such a file is for other programs, and cannot be read here. NULL: the whole state. */
     const char *subtree;
     bool is_weights_only; /* the file is for other programs, too, but has all arrays */
+    bool has_optimizers;  /* or raw ids, or `init`: releases up to 0.19 must refuse the file */
+    /* For each array: a user may change the length of its first dimension. NULL: for none. */
+    const bool *takes_any_length;
     const struct checkpoint_source *source; /* NULL: the arrays have their data */
     const char *const *metadata; /* more metadata: key, value, key, value, NULL; may be NULL */
     bool replaces;               /* an existing file is no error */
@@ -96,6 +99,9 @@ bool checkpoint_file_load(struct checkpoint_file *file, struct error *error);
 /* Reads the next bytes of the tensors, which have the order of file->offsets. */
 bool checkpoint_file_take(struct checkpoint_file *file, void *data, uint64_t bytes,
                           struct error *error);
+
+/* Skips the tensors before this one of file->offsets. */
+bool checkpoint_file_skip_to(struct checkpoint_file *file, uint64_t offset, struct error *error);
 
 /* Skips the rest of the tensors, and checks the checksum. */
 bool checkpoint_file_finish(struct checkpoint_file *file, struct error *error);

@@ -3,7 +3,7 @@
  *   1. The tensors must fill the file without gaps or overlaps.
  *   2. The checksum must be right, if there is one.
  *   3. The metadata "arrays" describes the state, and the file must have just those arrays. Without
- *      that metadata, each tensor is an array.
+ *      that metadata, each tensor is an array. A first dimension of null stands for any length.
  *
  * Steps 1 and 3 need only the header, so a file that is read in pieces has step 2 at its end. */
 #include <errno.h>
@@ -195,9 +195,22 @@ static bool parse_metadata(struct file_reader *reader)
            file_fail(reader->error, "the metadata 'arrays' is not a JSON object");
 }
 
-/* Sets the array's type and shape. stored_array_init() checks their values. */
-static bool parse_description(gf_array *array, const json_t *description, struct error *error)
+/* The first dimension of the array's tensor. 0: that is missing, which is reported later. */
+static uint64_t length_of_tensor(const struct file_reader *reader, const char *name)
 {
+    struct stored_array stored;
+    stored_array_init(&stored, &(gf_array){.name = name, .dtype = GF_F32}, name, NULL,
+                      &(struct error){});
+    const json_t *shape = json_object_get(json_object_get(reader->unused, stored.key), "shape");
+    stored_array_free(&stored);
+    return json_array_size(shape) > 0 ? unsigned_value(json_array_get(shape, 0)) : 0;
+}
+
+/* Sets the array's type and shape. stored_array_init() checks their values. */
+static bool parse_description(const struct file_reader *reader, gf_array *array,
+                              const json_t *description)
+{
+    struct error *error = reader->error;
     const struct tensor_type *type = tensor_type_named(text_member(description, "dtype"));
     const json_t *dimensions = json_object_get(description, "shape");
     array->dtype = type != NULL ? type->dtype : 0;
@@ -212,6 +225,8 @@ static bool parse_description(gf_array *array, const json_t *description, struct
         return file_fail(error, "no memory");
     for (size_t d = 0; d < array->ndim; d++)
         shape[d] = unsigned_value(json_array_get(dimensions, d));
+    if (json_is_null(json_array_get(dimensions, 0)))
+        shape[0] = length_of_tensor(reader, array->name);
     array->shape = shape;
     return true;
 }
@@ -285,7 +300,7 @@ static bool take_stored_arrays(struct file_reader *reader)
         const size_t index = state->n_arrays++;
         gf_array *array = &file->arrays[index];
         array->name = json_object_iter_key(at);
-        if (!parse_description(array, json_object_iter_value(at), reader->error))
+        if (!parse_description(reader, array, json_object_iter_value(at)))
             return false;
         if (!take_stored_array(reader, index))
             return false;
@@ -399,18 +414,27 @@ bool checkpoint_file_open(struct checkpoint_file *file, struct storage *storage,
     return false;
 }
 
-bool checkpoint_file_finish(struct checkpoint_file *file, struct error *error)
+bool checkpoint_file_skip_to(struct checkpoint_file *file, uint64_t offset, struct error *error)
 {
     struct file_stream *stream = file->stream;
     uint8_t skipped[1 << 16];
-    uint64_t stored;
-    if (!file->has_checksum)
-        return true;
-    const uint64_t end = stream->reader.bytes - sizeof stored;
+    const uint64_t end = stream->data_begin + offset;
     while (stream->position < end)
         if (!checkpoint_file_take(file, skipped, MIN(end - stream->position, sizeof skipped),
                                   error))
             return false;
+    return true;
+}
+
+bool checkpoint_file_finish(struct checkpoint_file *file, struct error *error)
+{
+    struct file_stream *stream = file->stream;
+    uint64_t stored;
+    if (!file->has_checksum)
+        return true;
+    if (!checkpoint_file_skip_to(file, stream->reader.bytes - sizeof stored - stream->data_begin,
+                                 error))
+        return false;
     const uint64_t checksum = XXH3_64bits_digest(&stream->hash);
     if (!checkpoint_file_take(file, &stored, sizeof stored, error))
         return false;

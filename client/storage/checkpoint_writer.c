@@ -1,6 +1,7 @@
 /* PyTorch computes in the mapped file, so each tensor is aligned: the header is padded to 8 bytes,
  * and wide types come first. The header lists the tensors by offset, as fastsafetensors needs.
- * The arrays of a source must keep their order, so an F64 after an F32 may be aligned to 4 bytes. */
+ * The arrays of a source must keep their order, so an F64 or I64 after an F32 may be aligned to only 4
+ * bytes. */
 #include <errno.h>
 #include <inttypes.h>
 #include <string.h>
@@ -67,6 +68,8 @@ static json_t *describe_arrays(const struct file_plan *plan)
     for (size_t i = 0; is_ok && i < plan->n_stored; i++) {
         const gf_array *array = plan->stored[i].array;
         json_t *shape = shape_as_json(array);
+        if (plan->options->takes_any_length != NULL && plan->options->takes_any_length[i])
+            json_array_set_new(shape, 0, json_null());
         json_t *description =
             array->dtype != 0
                 ? json_pack("{ss so}", "dtype", plan->stored[i].type->name, "shape", shape)
@@ -90,8 +93,9 @@ static bool put_metadata(json_t *metadata, const struct file_plan *plan,
         if (!header_put(metadata, pair[0], json_string(pair[1]), error))
             return false;
     const enum file_content content = plan->options->content;
+    const int format = plan->options->has_optimizers ? FILE_FORMAT : FILE_FORMAT_OF_NODES;
     if (content != CONTENT_CHECKPOINT &&
-        !header_put(metadata, "gradfold_format", json_sprintf("%d", FILE_FORMAT), error))
+        !header_put(metadata, "gradfold_format", json_sprintf("%d", format), error))
         return false;
     if (!header_put(metadata, file_content_counter(content),
                     json_sprintf("%" PRIu64, checkpoint->step), error))

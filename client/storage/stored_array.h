@@ -11,8 +11,10 @@
 #define file_fail(error, ...) (error_set(error, CODE_INVALID_ARGUMENT, __VA_ARGS__), false)
 
 enum {
-    /* Of weights and sums. A checkpoint has format 1, and lacks the metadata "gradfold_format". */
-    FILE_FORMAT = 2,
+    /* A file gets the lowest format that has all it needs. A checkpoint has format 1, and lacks the
+     * metadata "gradfold_format". */
+    FILE_FORMAT_OF_NODES = 2, /* weights and sums */
+    FILE_FORMAT = 3,          /* weights of a job with an optimizer, raw ids or `init` */
     FILE_HEADER_BYTES_MAX = 100 * 1000 * 1000, /* the limit of the safetensors package */
     FILE_DIMENSIONS_MAX = 64
 };
