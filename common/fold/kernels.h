@@ -10,6 +10,7 @@
 #include "fold/pair_sum.h"
 #include "fold/policy.h"
 #include "fold/rounding.h"
+#include "fold/update.h"
 
 /* The kernels of one float dtype. n is a multiple of CHUNK, except for non_finite() and encode().
  *
@@ -55,6 +56,12 @@ struct float_kernels {
     float (*encode)(const float *elements, unsigned char *codes, size_t n);
 };
 
+/* The kernels for weights of f32 or f64: formula_apply(), and uniform_fill() for the key of a row. */
+struct weight_kernels {
+    bool (*update)(const struct formula *formula, const void *gradient, const struct updated *to);
+    void (*fill)(const struct uniform *uniform, uint64_t key, void *row, size_t n);
+};
+
 /* What the low halves of a normalized pair sum are like. */
 struct low_counts {
     size_t values;  /* elements that are not zero */
@@ -81,6 +88,12 @@ struct kernels {
 
     /* round_gradient() for one whole block. */
     void (*round_block)(const struct tensor *tensor, int extra_bits, uint32_t counter, float *out);
+
+    /* Adds n elements of f32, times a weight of at most DIVISOR_MAX. Returns false, with wrong sums,
+     * if an addition was inexact. */
+    bool (*add_row)(double *sums, const void *row, double weight, size_t n);
+
+    struct weight_kernels weights[DTYPE_F64 + 1];
 
     /* By dtype. A dtype with scales has the kernels that add, widen and those of codes. */
     struct float_kernels of[DTYPE_I4_BLOCK + 1];

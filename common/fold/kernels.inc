@@ -4,6 +4,8 @@
  * Each chunk of 32 elements is computed in local memory, checked and then stored. So a
  * contribution is added completely or not at all, and the output may be one of the inputs. */
 
+#include <float.h>
+
 #include "fold/kernels.h"
 #include "fold/vector.inc"
 #include "fold/wide.h"
@@ -445,6 +447,41 @@ PLANE_KERNEL(bf16, BF16)
 PLANE_KERNEL(i8_block, I8_BLOCK)
 PLANE_KERNEL(i4_block, I4_BLOCK)
 
+/* -- Weights ----------------------------------------------------------------------------------- */
+
+INLINE uint32_t mix_word(uint32_t x)
+{
+    ROUNDING_MIX(x);
+    return x ^ x >> 16;
+}
+
+#define REAL        float
+#define REAL_MAX    FLT_MAX
+#define CONSTANTS   narrow
+#define ROOT        __builtin_sqrtf
+#define NAMED(name) name##_of_f32
+#include "fold/update.inc"
+
+#define REAL        double
+#define REAL_MAX    DBL_MAX
+#define CONSTANTS   wide
+#define ROOT        __builtin_sqrt
+#define NAMED(name) name##_of_f64
+#include "fold/update.inc"
+
+static bool add_row(double *restrict sums, const void *row, double weight, size_t n)
+{
+    const unaligned_of_f32 *values = row;
+    int64_t is_exact = 1;
+#pragma omp simd simdlen(LANES) reduction(& : is_exact)
+    for (size_t i = 0; i < n; i++) {
+        const double old = sums[i], term = values[i] * weight, sum = old + term;
+        is_exact &= (sum - old == term) & (sum - term == old);
+        sums[i] = sum;
+    }
+    return is_exact;
+}
+
 #define ROW(d, D, planes)                    \
     [DTYPE_##D] = {.add = add_##d,           \
                    .add_pair = add_pair_##d, \
@@ -474,6 +511,9 @@ const struct kernels KERNELS = {
     .add_to_pair_sum = add_to_pair_sum,
     .round_block = round_block,
     .normalize_pairs = normalize_pairs,
+    .add_row = add_row,
+    .weights = {[DTYPE_F32] = {update_of_f32, fill_of_f32},
+                [DTYPE_F64] = {update_of_f64, fill_of_f64}},
     .of = {ROW(f32, F32, add_planes_f32), ROW(f64, F64, NULL), ROW(f16, F16, add_planes_f16),
            ROW(bf16, BF16, add_planes_bf16), CODE_ROW(i8_block, I8_BLOCK),
            CODE_ROW(i4_block, I4_BLOCK)},

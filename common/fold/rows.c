@@ -1,5 +1,5 @@
 /* A fold groups the rows of all contributions by their id, with a hash table. Each group is then an
- * ordinary fold of one row, with the old row as its seed. */
+ * ordinary fold of one row. */
 #include "fold/rows.h"
 
 #include <float.h>
@@ -7,6 +7,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "fold/kernels.h"
 #include "fold/seeds.h"
 
 enum {
@@ -32,22 +33,22 @@ struct row_fold {
     struct rows *contributions;
     struct touch *touches;
     struct tensor *terms; /* of one row */
+    void *gradient;       /* of one row */
     uint32_t *buckets;    /* 1 + the index of an id's first touch; 0: empty */
 };
 
-static_assert(sizeof(struct touch) + sizeof(struct tensor) + 4 * sizeof(uint32_t) <=
+static_assert(sizeof(struct touch) + sizeof(struct tensor) + 4 * sizeof(uint32_t) +
+                  sizeof(uint64_t) <=
               ROW_FOLD_BYTES);
 
-static uint64_t id_at(const unsigned char *ids, uint64_t i)
+static uint64_t element_bytes(const struct table *table)
 {
-    uint64_t id;
-    memcpy(&id, ids + i * sizeof id, sizeof id);
-    return id;
+    return dtype_bytes(table->dtype);
 }
 
 static uint64_t row_bytes(const struct table *table)
 {
-    return table->width * dtype_size(table->dtype);
+    return table->width * element_bytes(table);
 }
 
 static void prefetch_row(const unsigned char *row, uint64_t bytes)
@@ -72,28 +73,31 @@ void rows_gather(const struct table *table, const unsigned char *ids, uint64_t n
 {
     const uint64_t bytes = row_bytes(table);
     for (uint64_t i = 0; i < n; i++) {
-        if (i + AHEAD_ROWS < n)
+        if (i + AHEAD_ROWS < n && id_at(ids, i + AHEAD_ROWS) != NO_ROW)
             prefetch_row(table->data + id_at(ids, i + AHEAD_ROWS) * bytes, bytes);
-        memcpy(to + i * bytes, table->data + id_at(ids, i) * bytes, bytes);
+        if (id_at(ids, i) != NO_ROW)
+            memcpy(to + i * bytes, table->data + id_at(ids, i) * bytes, bytes);
     }
 }
 
 /* -- Folding -- */
 
-struct row_fold *row_fold_new(size_t contributions, uint64_t rows, uint64_t seed)
+struct row_fold *row_fold_new(size_t contributions, uint64_t rows, uint64_t width, uint64_t seed)
 {
     const unsigned bucket_bits = 65 - (unsigned)__builtin_clzll(rows | 1); /* at most half full */
     const size_t terms = rows + seeds_max(UINT32_MAX);
+    const size_t gradient_bytes = rows == 0 ? 0 : width * sizeof(double);
     struct row_fold *fold = malloc(sizeof *fold + contributions * sizeof *fold->contributions +
                                    rows * sizeof *fold->touches + terms * sizeof *fold->terms +
-                                   (sizeof *fold->buckets << bucket_bits));
+                                   gradient_bytes + (sizeof *fold->buckets << bucket_bits));
     if (fold == NULL)
         return NULL;
     *fold = (struct row_fold){.seed = seed, .bucket_bits = bucket_bits};
     fold->contributions = (void *)(fold + 1);
     fold->touches = (void *)(fold->contributions + contributions);
     fold->terms = (void *)(fold->touches + rows);
-    fold->buckets = (void *)(fold->terms + terms);
+    fold->gradient = fold->terms + terms;
+    fold->buckets = (void *)((unsigned char *)fold->gradient + gradient_bytes);
     return fold;
 }
 
@@ -147,42 +151,142 @@ static bool add_floats(float *restrict row, const unsigned char *restrict values
     return !has_overflowed;
 }
 
-/* Returns false for an infinity. */
-static bool fold_row(struct row_fold *fold, const struct touch *first, const struct fold_rule *rule,
-                     uint64_t weight, uint64_t width, void *row)
+/* The values for one row. */
+struct row_sum {
+    const struct touch *first;
+    const struct fold_rule *rule;
+    uint64_t divisor;
+    uint64_t width;
+};
+
+static const struct touch *next_touch(const struct row_fold *fold, const struct touch *touch)
 {
-    const struct tensor *alone = &fold->contributions[first->contribution].values;
-    const uint64_t divisor = rule->reduction == REDUCTION_MEAN ? weight : 1;
-    if (first->next == 0 && alone->weight == divisor && alone->dtype == DTYPE_F32 &&
-        rule->dtype == DTYPE_F32)
-        return add_floats(row, first->values, width);
-    size_t n = seeds_write(rule, row, weight, fold->terms);
-    for (const struct touch *touch = first;; touch = &fold->touches[touch->next - 1]) {
-        fold->terms[n] = fold->contributions[touch->contribution].values;
+    return touch->next == 0 ? nullptr : &fold->touches[touch->next - 1];
+}
+
+static const struct tensor *tensor_of(const struct row_fold *fold, const struct touch *touch)
+{
+    return &fold->contributions[touch->contribution].values;
+}
+
+/* Is the result simply the one row of f32 that was pushed? */
+static bool is_alone(const struct row_fold *fold, const struct row_sum *sum)
+{
+    const struct tensor *tensor = tensor_of(fold, sum->first);
+    return sum->first->next == 0 && tensor->weight == sum->divisor && tensor->dtype == DTYPE_F32 &&
+           sum->rule->dtype == DTYPE_F32;
+}
+
+/* The usual case of sum_row(), without the fixed costs of a fold: doubles hold the sums exactly.
+ * Returns false, and has written nothing, in other cases. */
+static bool sum_in_doubles(const struct row_fold *fold, const struct row_sum *sum, const void *old,
+                           void *out)
+{
+    const struct kernels *kernels = kernels_chosen();
+    if (sum->rule->dtype != DTYPE_F32 || sum->width > FOLD_BLOCK || sum->divisor > DIVISOR_MAX)
+        return false;
+    const size_t padded = (sum->width + CHUNK - 1) / CHUNK * CHUNK;
+    double sums[FOLD_BLOCK];
+    memset(sums, 0, padded * sizeof *sums);
+    if (old != nullptr && !kernels->add_row(sums, old, (double)sum->divisor, sum->width))
+        return false;
+    for (const struct touch *touch = sum->first; touch != nullptr;
+         touch = next_touch(fold, touch)) {
+        const struct tensor *tensor = tensor_of(fold, touch);
+        if (tensor->dtype != DTYPE_F32 ||
+            !kernels->add_row(sums, touch->values, (double)tensor->weight, sum->width))
+            return false;
+    }
+    float rounded[FOLD_BLOCK];
+    kernels->of[DTYPE_F32].finish(sums, nullptr, rounded, padded, sum->divisor);
+    memcpy(out, rounded, sum->width * sizeof *rounded);
+    return true;
+}
+
+/* Writes the sum or mean, plus the old row unless that is nullptr. It may have infinities. */
+static void sum_row(struct row_fold *fold, const struct row_sum *sum, const void *old, void *out)
+{
+    if (sum_in_doubles(fold, sum, old, out))
+        return;
+    size_t n = old == nullptr ? 0 : seeds_write(sum->rule, old, sum->divisor, fold->terms);
+    for (const struct touch *touch = sum->first; touch != nullptr;
+         touch = next_touch(fold, touch)) {
+        fold->terms[n] = *tensor_of(fold, touch);
         fold->terms[n++].data = touch->values;
-        if (touch->next == 0)
-            break;
     }
     const struct terms terms = {
-        .tensors = fold->terms, .count = n, .weight = weight, .are_partial_sums = true};
-    return fold_read_finite(rule, NULL, &terms, n, width, row, 0, fold_blocks(width));
+        .tensors = fold->terms, .count = n, .weight = sum->divisor, .are_partial_sums = true};
+    must(fold_read(sum->rule, nullptr, &terms, n, sum->width, out, 0, fold_blocks(sum->width)));
+}
+
+static bool add_to_row(struct row_fold *fold, const struct row_sum *sum, void *row)
+{
+    if (!is_alone(fold, sum))
+        sum_row(fold, sum, row, row);
+    else if (add_floats(row, sum->first->values, sum->width))
+        return true;
+    return !seeds_saturate(sum->rule->dtype, row, sum->width);
+}
+
+static bool replace_row(struct row_fold *fold, struct row_sum sum, void *row)
+{
+    sum.divisor = 0;
+    for (const struct touch *touch = sum.first; touch != nullptr; touch = next_touch(fold, touch))
+        sum.divisor += tensor_of(fold, touch)->weight;
+    if (sum.divisor > UINT32_MAX)
+        return false;
+    sum_row(fold, &sum, nullptr, row);
+    return true;
+}
+
+static struct updated row_at(const struct table *table, uint64_t id)
+{
+    const uint64_t state_bytes = table->state_width * element_bytes(table);
+    struct updated row = {.weights = table->data + id * row_bytes(table), .n = table->width};
+    for (size_t k = 0; k < 2 && table->states[k] != nullptr; k++)
+        row.states[k] = table->states[k] + id * state_bytes;
+    return row;
+}
+
+static bool fold_row(struct row_fold *fold, const struct row_sum *sum,
+                     const struct formula *formula, const struct updated *row)
+{
+    if (formula->optimizer->kind == OPTIMIZER_REPLACE)
+        return replace_row(fold, *sum, row->weights);
+    if (!optimizer_takes_gradients(formula->optimizer->kind))
+        return add_to_row(fold, sum, row->weights);
+    if (is_alone(fold, sum))
+        return formula_apply(formula, sum->first->values, row);
+    sum_row(fold, sum, nullptr, fold->gradient);
+    return formula_apply(formula, fold->gradient, row);
+}
+
+static void prefetch_with_states(const struct table *table, uint64_t id)
+{
+    const struct updated row = row_at(table, id);
+    prefetch_row(row.weights, row_bytes(table));
+    for (size_t k = 0; k < 2 && row.states[k] != nullptr; k++)
+        prefetch_row(row.states[k], table->state_width * element_bytes(table));
 }
 
 bool row_fold_run(struct row_fold *fold, const struct fold_rule *rule, uint64_t weight,
-                  const struct table *table)
+                  const struct formula *formula, const struct table *table)
 {
-    const uint64_t bytes = row_bytes(table);
+    struct row_sum sum = {.rule = rule,
+                          .divisor = rule->reduction == REDUCTION_MEAN ? weight : 1,
+                          .width = table->width};
     bool is_in_range = true;
     memset(fold->buckets, 0, sizeof *fold->buckets << fold->bucket_bits);
-    for (uint32_t k = 0; k < fold->n_contributions && bytes > 0; k++)
+    for (uint32_t k = 0; k < fold->n_contributions && table->width > 0; k++)
         list_touches(fold, k, table->width);
     for (uint32_t i = 0; i < fold->n_touches; i++) {
-        const struct touch *touch = &fold->touches[i];
-        unsigned char *row = table->data + touch->id * bytes;
-        if (i + AHEAD_ROWS < fold->n_touches)
-            prefetch_row(table->data + touch[AHEAD_ROWS].id * bytes, bytes);
-        if (touch->is_first && !fold_row(fold, touch, rule, weight, table->width, row))
-            is_in_range &= !seeds_saturate(table->dtype, row, table->width);
+        sum.first = &fold->touches[i];
+        if (i + AHEAD_ROWS < fold->n_touches && sum.first[AHEAD_ROWS].is_first)
+            prefetch_with_states(table, sum.first[AHEAD_ROWS].id);
+        if (!sum.first->is_first)
+            continue;
+        const struct updated row = row_at(table, sum.first->id);
+        is_in_range &= fold_row(fold, &sum, formula, &row);
     }
     return is_in_range;
 }

@@ -22,6 +22,7 @@ struct node {
     uint8_t rounding;  /* enum rounding of the sum */
     uint32_t expected; /* contributions that complete the node early; 0: only the close does */
     uint32_t rows;     /* the rows of a table that are planned for one push; 0: no table */
+    uint64_t width;    /* the elements of a row of a table */
     uint64_t elements;
     uint64_t bytes;
     uint64_t offset;    /* where the sum begins in a round's results; frozen nodes have none */

@@ -22,6 +22,7 @@
 #include "admin/admin_internal.h"
 #include "core/requests/kv.h"
 #include "core/rounds/damage.h"
+#include "core/rounds/id_tables.h"
 #include "core/rounds/weights.h"
 
 enum {
@@ -40,7 +41,18 @@ static void write_notice(struct text *out, const struct job *job)
 static void write_weights(struct text *out, const struct part *part)
 {
     struct error damage;
-    text_number(out, "weights_bytes", part->grads_bytes);
+    text_number(out, "weights_bytes", part->grads_bytes + id_tables_count(part).weights_bytes);
+    text_key(out, "optimizers");
+    text_add(out, "[");
+    for (unsigned kinds = part->optimizer_kinds; kinds != 0; kinds &= kinds - 1)
+        text_format(out, "\"%s\"%s", optimizer_name((enum optimizer_kind)__builtin_ctz(kinds)),
+                    (kinds & (kinds - 1)) != 0 ? "," : "");
+    text_add(out, "]");
+    if (part->n_id_tables > 0) {
+        const struct rows_in_use rows = id_tables_count(part);
+        text_number(out, "stored_rows", rows.stored);
+        text_number(out, "capacity", rows.capacity);
+    }
     if (part->weights != NULL)
         text_number(out, "version", weights_version(part));
     if (damage_check(part, &damage) != CODE_OK)

@@ -12,6 +12,7 @@
 
 #include "admin/admin_internal.h"
 #include "admin/outlook.h"
+#include "core/rounds/id_tables.h"
 
 /* A metric without labels: one uint64_t in a struct. */
 struct metric {
@@ -189,6 +190,8 @@ enum job_metric {
     JOB_OPEN_ROUND_AGE,
     JOB_STALLED,
     JOB_MEMORY,
+    JOB_STORED_ROWS,
+    JOB_FULLEST_TABLE,
     JOB_SILENT_WORKERS,
     JOB_NON_FINITE,
     JOB_STEP,
@@ -211,6 +214,7 @@ enum job_metric {
     JOB_EXCLUDED,
     JOB_LOSS,     /* a real number */
     JOB_REFUSALS, /* has a sample for each code */
+    JOB_OPTIMIZERS,
     JOB_PHASES,
     JOB_LIMIT,
     JOB_WORKER_PHASES,
@@ -236,6 +240,13 @@ static const struct {
                      "takes and the job is not finished; else 0."},
     [JOB_MEMORY] = {"gradfoldd_job_memory_bytes", "gauge",
                     "Memory that the job has reserved, and that a new job cannot get."},
+    [JOB_STORED_ROWS] = {"gradfoldd_job_stored_rows", "gauge",
+                         "Rows in use in all of the job's tables with raw ids."},
+    [JOB_FULLEST_TABLE] =
+        {"gradfoldd_job_fullest_table_percent", "gauge",
+         "Rows in use in the fullest of these tables, as a share of its capacity."},
+    [JOB_OPTIMIZERS] = {"gradfoldd_job_optimizer", "gauge",
+                        "1 for each optimizer that a node of the job's held weights has."},
     [JOB_SILENT_WORKERS] =
         {"gradfoldd_job_workers_lost", "gauge",
          "Workers that have vanished or fallen silent, unless the job is elastic."},
@@ -313,6 +324,7 @@ struct job_figures {
     char name[LIMIT_NAME + 1];
     bool has_value[JOB_LOSS];
     uint64_t values[JOB_LOSS];
+    unsigned optimizer_kinds; /* as in struct part */
     bool has_loss;
     double loss;
     uint64_t refused[COUNT(faults)];
@@ -401,6 +413,12 @@ static void read_figures(const struct core *core, const struct job *job,
                activity.is_finished ? 0 : age_at(now_ms, open->opened_ms) / 1000);
     set_figure(figures, JOB_STALLED, activity.silent_ms / 1000);
     set_figure(figures, JOB_MEMORY, core_memory_held(core, job));
+    figures->optimizer_kinds = open->part->optimizer_kinds;
+    if (open->part->n_id_tables > 0) {
+        const struct rows_in_use rows = id_tables_count(open->part);
+        set_figure(figures, JOB_STORED_ROWS, rows.stored);
+        set_figure(figures, JOB_FULLEST_TABLE, rows.fullest_percent);
+    }
     if (job->elastic != NULL)
         read_elastic_job(job->elastic, now_ms, figures);
     for (size_t i = 0; i < COUNT(faults); i++)
@@ -438,6 +456,11 @@ static void write_job_samples(struct text *out, enum job_metric metric,
         for (size_t k = 0; k < COUNT(faults); k++)
             text_format(out, "%s{job=\"%s\",code=\"%s\"} %" PRIu64 "\n", name, job->name,
                         code_name((int)faults[k]), job->refused[k]);
+    } else if (metric == JOB_OPTIMIZERS) {
+        for (enum optimizer_kind kind = 0; kind < OPTIMIZER_KINDS; kind++)
+            if (job->optimizer_kinds >> kind & 1)
+                text_format(out, "%s{job=\"%s\",optimizer=\"%s\"} 1\n", name, job->name,
+                            optimizer_name(kind));
     } else if (metric == JOB_PHASES) {
         for (size_t k = 0; job->limit != NULL && k < STEP_PHASES; k++)
             text_format(out, "%s{job=\"%s\",phase=\"%s\"} %.6f\n", name, job->name,

@@ -171,7 +171,7 @@ static void handle_event(struct core *core, const struct event *event, struct up
         folds_on_folded(core, event, update);
         break;
     case EVENT_STORED:
-        if (event->copy->pin != nullptr)
+        if (event->copy->round == nullptr)
             snapshot_on_stored(core, event->copy);
         else
             folds_on_stored(core, event, update);

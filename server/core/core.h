@@ -159,7 +159,7 @@ struct action {
 /* The sums of a round that is closed when the store has a copy, or a pinned version of weights. */
 struct sums_copy {
     struct action action; /* ACTION_STORE or ACTION_STORE_AHEAD */
-    struct round *round;  /* NULL: the copy has a pin */
+    struct round *round;  /* NULL: the copy is a snapshot of an earlier round */
     struct pin *pin; /* not NULL: the store gets the bytes from pin_read(), and not from `data` */
     uint64_t snapshot_of; /* the id of the part whose weights these are; 0: they are sums */
     const unsigned char *data;

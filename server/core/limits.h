@@ -54,6 +54,8 @@ enum {
     LIMIT_INITIAL_BYTES = 4 << 20,    /* of one push, which is copied with the core's mutex held */
     LIMIT_PUSHED_IDS = (1 << 24) - 1, /* of one contribution to a table */
     LIMIT_PULLED_IDS = 500 * 1000,    /* of one pull, whose header has them */
+    LIMIT_ID_TABLES = 4096,           /* of a part: tables with raw ids */
+    LIMIT_ROW_BYTES = 1 << 28,        /* of such a table */
     TRACED_WORKERS = 256,             /* a round keeps details of at most this many workers */
 };
 /* Nodes and their dimensions, in all waiting pulls of a job. To answer them takes a second. */

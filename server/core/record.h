@@ -18,6 +18,7 @@
  *   - with weights, the sums are a snapshot. A SNAPSHOT takes the place of the SUMS of its round.
  *     Rounds are retired only when one is stored. Only the newest one has its bytes, and only the
  *     pushes behind it have bodies;
+ *   - the newest GROWN of a part takes the place of its PART;
  *   - only the newest closed round of a part has its residuals;
  *   - only the newest RESERVATION of a part is needed, and the newest of its ENDED and RESUMED;
  *   - only the newest ELASTIC_JOB of a part is needed, with the blobs that it keeps and later ones;
@@ -135,6 +136,7 @@ enum record_kind {      /* the numbers are part of the format of the log */
     /* In a log: the part has lost entries here. For core_restore(), which gets it last: `round` is the
      * first that is not intact. */
     RECORD_DAMAGED,
+    RECORD_GROWN, /* the part has a larger spec, with the fields of PART */
 };
 
 /* True for the kinds that have the fields of a push. */
@@ -154,11 +156,12 @@ struct record {
     enum record_kind kind;
     uint64_t part;  /* the id of the part; no other part gets it */
     uint64_t round; /* PART: the first round that is not retired. BLOB: its serial */
+    /* PART and RESERVATION: the space that a store keeps for each snapshot, and does not record. */
+    uint64_t snapshot_bytes;
     union {
         struct { /* the fields of RECORD_PART */
             const struct part_spec *spec;
             uint64_t uid;
-            uint64_t snapshot_bytes; /* the size of the part's weights, for the store; 0: none */
         };
         struct reservation reservation; /* the field of RECORD_RESERVATION */
         struct elastic_change elastic;  /* the field of RECORD_ELASTIC_JOB */
@@ -174,6 +177,7 @@ struct record {
             uint32_t n_terms;           /* 0: no fold needs the body any more */
             unsigned char *body; /* the tensors, of key.digest.body_bytes; NULL: n_terms is 0 */
             const struct stored_body *stored; /* intake.stored; NULL: none */
+            const double *rates;              /* one for each term; nullptr: the push has none */
             bool lacks_weight;                /* as in struct push_offer */
             bool is_awaited;                  /* see seats_restore_push() */
         } push;

@@ -10,6 +10,7 @@
 #include "core/limits.h"
 #include "fold/fold.h"
 #include "fold/tape.h"
+#include "fold/update.h"
 
 enum non_finite {
     NON_FINITE_REJECT = 1,
@@ -36,8 +37,18 @@ struct node_spec {
     bool auxiliary; /* the node is not a gradient, so its norm is not shown */
     bool is_loss;   /* the node is the loss of an elastic job, and has its own weight */
     uint32_t rounding;
-    uint32_t rows; /* as in struct node */
+    uint32_t rows;                     /* as in struct node */
+    uint64_t capacity;                 /* above 0: the table takes raw ids */
+    uint64_t stored_rows;              /* of its initial weights; a store omits this */
+    const struct optimizer *optimizer; /* nullptr: that of the part */
+    const struct uniform *init;        /* nullptr: zeros */
 };
+
+static inline const struct optimizer *part_spec_optimizer(const struct node_spec *node,
+                                                          const struct optimizer *of_part)
+{
+    return node->optimizer != nullptr ? node->optimizer : of_part;
+}
 
 /* What all workers of an elastic job must agree on. */
 struct elastic_spec {
@@ -71,6 +82,8 @@ struct part_rules {
     bool error_feedback;  /* the quantization error of a sum is added to that of the next round */
     bool holds_weights;   /* see core/rounds/weights.h */
     bool sums_by_default; /* the part holds weights, and its creator has named no reduction */
+    /* The part has grown from one worker, so the rounds before this one hold no pushes. */
+    uint64_t first_quorum_round;
 };
 
 /* What makes a part a share of a spread job. Clients cut the model, and join its sums. */
@@ -94,6 +107,7 @@ struct part_spec {
     const struct node_spec *nodes;
     size_t n_nodes;
     struct part_rules rules;
+    const struct optimizer *optimizer; /* nullptr: Add */
     struct spread spread;
     /* The number of nodes in each chunk, if the part has the mean gradients of an elastic job. */
     const uint32_t *chunks;
@@ -161,6 +175,11 @@ struct push_offer {
     bool is_paired;         /* the client's pull of the round follows at once */
     bool is_initial;        /* the tensors are initial weights */
     uint64_t first_element; /* where the first of these begins in its node */
+    bool has_lr;
+    double lr;                /* of the nodes that have the part's optimizer */
+    const uint32_t *lr_nodes; /* these nodes have the rates in `lrs` */
+    const double *lrs;
+    size_t n_lrs;
     bool has_hold;
     uint32_t hold_ms; /* how long the push may wait for the in-place fold */
     bool has_checksum;

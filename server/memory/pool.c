@@ -90,6 +90,33 @@ void pool_free_block(void *block, uint64_t bytes)
         munmap((char *)block - (uintptr_t)block % PAGE, class_size(bytes) + PAGE);
 }
 
+void *pool_new_zeros(uint64_t bytes)
+{
+    void *block = pool_new_block(bytes);
+    return block != nullptr && bytes <= POOL_SMALL_BYTES ? memset(block, 0, bytes) : block;
+}
+
+void pool_move_block(void *to, uint64_t to_bytes, void *from, uint64_t from_bytes)
+{
+    const uint64_t bytes = to_bytes < from_bytes ? to_bytes : from_bytes;
+    if (bytes > POOL_SMALL_BYTES &&
+        mremap(from, class_size(from_bytes) + PAGE, class_size(to_bytes) + PAGE,
+               MREMAP_MAYMOVE | MREMAP_FIXED, to) == to) {
+        madvise(to, class_size(to_bytes) + PAGE,
+                MADV_HUGEPAGE); /* `from` may have been too small */
+        return;
+    }
+    memcpy(to, from, bytes);
+    pool_free_block(from, from_bytes);
+}
+
+void pool_drop_pages(void *data, uint64_t bytes)
+{
+    const uint64_t page = (uint64_t)sysconf(_SC_PAGESIZE), head = -(uintptr_t)data % page;
+    if (bytes > head)
+        madvise((char *)data + head, (bytes - head) / page * page, MADV_DONTNEED);
+}
+
 /* -- Kept blocks -- */
 
 static struct kept *take_first(struct pool *pool, struct kept **list)

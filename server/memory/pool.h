@@ -33,6 +33,16 @@ void pool_give(struct pool *pool, void *block, uint64_t bytes);
 void *pool_new_block(uint64_t bytes);
 void pool_free_block(void *block, uint64_t bytes);
 
+/* A new block of zeros. Its pages take no memory until they are written. */
+void *pool_new_zeros(uint64_t bytes);
+
+/* Moves the bytes that fit from one new block to another, and frees the first. Large ones are not
+ * copied. */
+void pool_move_block(void *to, uint64_t to_bytes, void *from, uint64_t from_bytes);
+
+/* Nobody will read these bytes of a block again, so their pages go back to the system. */
+void pool_drop_pages(void *data, uint64_t bytes);
+
 /* Frees kept blocks until at most kept_max bytes are kept. */
 void pool_trim(struct pool *pool, uint64_t kept_max);
 

@@ -114,6 +114,7 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
     SET(&parts.hello, takes_weights, true);
     SET(&parts.hello, takes_shares, true);
     SET(&parts.hello, takes_pieces, true);
+    SET(&parts.hello, takes_optimizers, true);
     SET(&parts.hello, started_us, config->started_us);
     if (config->dead_ranks != NULL) {
         parts.hello.n_dead_ranks = config->dead_ranks->n;

@@ -231,7 +231,7 @@ void connection_describe(struct connection *c)
         return;
     c->sender.queue.needed = d->needed;
     const enum code code =
-        encode_nodes(&d->arena, &d->part->tape, &d->parts)
+        encode_nodes(&d->arena, d->part, &d->parts)
             ? send_queue_add(&c->sender.queue, &d->parts.response, NULL, 0, NO_DESCRIPTOR, &error)
             : error_set(&error, CODE_RESOURCE_EXHAUSTED, "the response is too large");
     if (code != CODE_OK)

@@ -15,6 +15,8 @@ static void end_slot(struct disk_store *w, struct disk_body *body)
 {
     if (!list_empty(&body->of_unallocated))
         w->unallocated_bytes -= body->range.bytes - body->allocated;
+    w->unallocated_bytes -= body->promised;
+    body->promised = 0;
     list_remove(&body->of_unallocated);
     list_remove(&body->of_slots);
     body->owner = 0;
@@ -107,14 +109,56 @@ static struct disk_body *slot_new(struct disk_store *w, uint64_t owner, uint64_t
     return body;
 }
 
-struct disk_body *space_unused_slot(struct disk_store *w, uint64_t owner, uint64_t length)
+static bool is_unused(const struct disk_body *slot)
+{
+    return slot->part == 0 && slot->copy == nullptr;
+}
+
+/* An unused slot can still wait in w->over, and then stays there like any body. */
+static void give_up_slot(struct disk_store *w, struct disk_body *slot)
+{
+    end_slot(w, slot);
+    if (list_empty(&slot->list))
+        space_release_body(w, slot, true);
+    else
+        w->over_bytes += slot->range.bytes;
+}
+
+/* Replaces a free slot by one of the size that it was promised. */
+static void keep_promise(struct disk_store *w, struct disk_body *slot)
+{
+    const uint64_t owner = slot->owner, length = slot->range.bytes + slot->promised;
+    if (slot->promised == 0 || !is_unused(slot) || !list_empty(&slot->list))
+        return;
+    give_up_slot(w, slot);
+    slot_new(w, owner, length);
+}
+
+static void grow_slots(struct disk_store *w, uint64_t owner, uint64_t length)
 {
     list_each (link, &w->slots) {
-        struct disk_body *body = list_entry(link, struct disk_body, of_slots);
-        if (body->owner == owner && body->part == 0 && body->copy == nullptr)
-            return body;
+        struct disk_body *slot = list_entry(link, struct disk_body, of_slots);
+        if (slot->owner != owner || length <= slot->range.bytes + slot->promised)
+            continue;
+        w->unallocated_bytes += length - slot->range.bytes - slot->promised;
+        slot->promised = length - slot->range.bytes;
+        keep_promise(w, slot);
     }
-    return disk_has_space(w, length) ? slot_new(w, owner, length) : nullptr;
+}
+
+struct disk_body *space_unused_slot(struct disk_store *w, uint64_t owner, uint64_t length)
+{
+    uint64_t room = length;
+    list_each (link, &w->slots) {
+        struct disk_body *slot = list_entry(link, struct disk_body, of_slots);
+        if (slot->owner != owner || !is_unused(slot))
+            continue;
+        if (length <= slot->range.bytes)
+            return slot;
+        room = MAX(room, slot->range.bytes + slot->promised);
+        give_up_slot(w, slot);
+    }
+    return disk_has_space(w, room) ? slot_new(w, owner, room) : nullptr;
 }
 
 /* -- Records -- */
@@ -144,7 +188,7 @@ static void end_slots(struct disk_store *w, uint64_t part)
         if (body->owner != part)
             continue;
         end_slot(w, body);
-        if (body->part == 0 && body->copy == nullptr)
+        if (is_unused(body))
             space_end_body(w, body);
     }
 }
@@ -153,6 +197,8 @@ void space_note_part(struct disk_store *w, const struct record *record)
 {
     for (unsigned i = 0; record->kind == RECORD_PART && record->snapshot_bytes > 0 && i < 2; i++)
         slot_new(w, record->part, record->snapshot_bytes);
+    if (record->kind == RECORD_RESERVATION && record->snapshot_bytes > 0)
+        grow_slots(w, record->part, record->snapshot_bytes);
     if (record->kind != RECORD_GONE)
         return;
     end_slots(w, record->part);
@@ -220,6 +266,8 @@ void space_release_bodies(struct disk_store *w, uint64_t batch)
         } else if (body->owner == 0) {
             w->over_bytes -= body->range.bytes;
             space_release_body(w, body, sweeps);
+        } else {
+            keep_promise(w, body);
         }
     }
     if (batch == w->deleting_batch) /* earlier bodies of the part have left gaps */

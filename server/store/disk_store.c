@@ -18,7 +18,7 @@
  *    until a record of their elastic job does not keep them. The core has no copy of these blobs,
  *    so tasks read them for each pull.
  *    A part with weights has two *slots*, for its snapshot and for the next one. Their space is
- *    taken at the part's creation, so a full disk cannot prevent the snapshot that frees pushes.
+ *    taken at the part's creation, and grows with its rows. So a full disk cannot prevent the snapshot that frees pushes.
  *    Gaps go back to the file system when a part is deleted, or if the disk has little space.
  * 6. If the log has grown, its copy is compacted, and written to a new file that
  *    replaces the old one. A restart does that, too. The first record of a later format also
@@ -184,6 +184,8 @@ static struct disk_body *begin_snapshot(struct disk_store *w, const struct sums_
     struct disk_body *body = space_unused_slot(w, copy->snapshot_of, copy->bytes);
     if (body == nullptr)
         return nullptr;
+    body->length = copy->bytes;
+    body->is_small = body->length < w->sizes.body_min;
     body->stored.hash = body->arrived = body->begun = 0;
     if (copy->pin == nullptr)
         return body;

@@ -32,7 +32,23 @@ enum {
     PART_HAS_ELASTIC_SPEC = 8, /* struct entry_elastic_spec */
     PART_HOLDS_WEIGHTS = 16,   /* since format 11 */
     PART_IS_SHARE = 32,        /* struct entry_spread, before the uid; since format 11 */
-    PART_SUMS_BY_DEFAULT = 64  /* needs no new format, because a server may ignore it */
+    PART_SUMS_BY_DEFAULT = 64, /* format 11 may lack it */
+    /* Since format 12, before the uid. */
+    PART_HAS_OPTIMIZER = 128, /* struct entry_optimizer */
+    PART_HAS_GOT_QUORUM = 256 /* first_quorum_round */
+};
+
+struct entry_optimizer {
+    uint32_t kind;
+    uint16_t nesterov;
+    uint16_t rowwise;
+    double numbers[7];
+};
+
+struct entry_init {
+    double low;
+    double high;
+    uint64_t seed;
 };
 
 struct entry_spread {
@@ -52,7 +68,11 @@ struct entry_elastic_spec { /* followed by the settings */
 enum {
     NODE_AUXILIARY = 1,
     NODE_LOSS = 2,
-    NODE_TABLE = 4 /* `expected` has the node's `rows` */
+    NODE_TABLE = 4, /* `expected` has the node's `rows` */
+    /* Since format 12, behind the name. */
+    NODE_HAS_OPTIMIZER = 8, /* struct entry_optimizer */
+    NODE_HAS_INIT = 16,     /* struct entry_init */
+    NODE_HAS_CAPACITY = 32
 };
 
 struct entry_node { /* followed by the shape and the name */
@@ -71,6 +91,7 @@ enum {
 
 enum {
     PUSH_FINAL = 1,
+    PUSH_HAS_RATES = 8, /* a double for each term, behind the terms; since format 12 */
     /* These flags need no new format, because a server may ignore them. */
     PUSH_LACKS_WEIGHT = 2,
     PUSH_IS_AWAITED = 4
@@ -181,6 +202,39 @@ static void put_name(struct entry_room *room, const char *name)
     put_bytes(room, name, strlen(name) + 1);
 }
 
+/* Writes nothing for nullptr. */
+static void put_optimizer(struct entry_room *room, const struct optimizer *from)
+{
+    if (from == nullptr)
+        return;
+    struct entry_optimizer entry = {from->kind, from->nesterov, from->rowwise, {}};
+    static_assert(sizeof entry.numbers == sizeof from->numbers);
+    memcpy(entry.numbers, from->numbers, sizeof entry.numbers);
+    put_bytes(room, &entry, sizeof entry);
+}
+
+static void put_node(struct entry_room *room, const struct node_spec *n)
+{
+    struct entry_node node = {
+        .dtype = n->dtype,
+        .requires_grad = n->requires_grad,
+        .flags =
+            (n->auxiliary ? NODE_AUXILIARY : 0) | (n->is_loss ? NODE_LOSS : 0) |
+            (n->rows > 0 ? NODE_TABLE : 0) | (n->optimizer != nullptr ? NODE_HAS_OPTIMIZER : 0) |
+            (n->init != nullptr ? NODE_HAS_INIT : 0) | (n->capacity > 0 ? NODE_HAS_CAPACITY : 0),
+        .expected = n->rows > 0 ? n->rows : n->expected,
+        .ndim = (uint32_t)n->ndim};
+    put_bytes(room, &node, sizeof node);
+    put_bytes(room, n->shape, n->ndim * sizeof *n->shape);
+    put_name(room, n->name);
+    put_optimizer(room, n->optimizer);
+    if (n->init != nullptr)
+        put_bytes(room, &(struct entry_init){n->init->low, n->init->high, n->init->seed},
+                  sizeof(struct entry_init));
+    if (n->capacity > 0)
+        put_bytes(room, &n->capacity, sizeof n->capacity);
+}
+
 static void put_part(struct entry_room *room, const struct part_spec *spec)
 {
     const struct part_rules *rules = &spec->rules;
@@ -197,29 +251,23 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
                               .flags = (spec->has_elastic_spec ? PART_HAS_ELASTIC_SPEC : 0u) |
                                        (rules->holds_weights ? PART_HOLDS_WEIGHTS : 0u) |
                                        (rules->sums_by_default ? PART_SUMS_BY_DEFAULT : 0u) |
+                                       (spec->optimizer != nullptr ? PART_HAS_OPTIMIZER : 0u) |
+                                       (rules->first_quorum_round > 0 ? PART_HAS_GOT_QUORUM : 0u) |
                                        (spec->spread.servers > 0 ? PART_IS_SHARE : 0u),
                               .number = spec->number,
                               .n_nodes = spec->n_nodes};
     put_bytes(room, &part, sizeof part);
     put_name(room, spec->job);
     put_name(room, spec->name);
-    for (size_t i = 0; i < spec->n_nodes; i++) {
-        const struct node_spec *n = &spec->nodes[i];
-        struct entry_node node = {.dtype = n->dtype,
-                                  .requires_grad = n->requires_grad,
-                                  .flags = (n->auxiliary ? NODE_AUXILIARY : 0) |
-                                           (n->is_loss ? NODE_LOSS : 0) |
-                                           (n->rows > 0 ? NODE_TABLE : 0),
-                                  .expected = n->rows > 0 ? n->rows : n->expected,
-                                  .ndim = (uint32_t)n->ndim};
-        put_bytes(room, &node, sizeof node);
-        put_bytes(room, n->shape, n->ndim * sizeof *n->shape);
-        put_name(room, n->name);
-    }
+    for (size_t i = 0; i < spec->n_nodes; i++)
+        put_node(room, &spec->nodes[i]);
     const struct entry_spread spread = {spec->spread.servers_hash, spec->spread.servers,
                                         spec->spread.model_nodes};
     if (spread.servers > 0)
         put_bytes(room, &spread, sizeof spread);
+    put_optimizer(room, spec->optimizer);
+    if (rules->first_quorum_round > 0)
+        put_bytes(room, &rules->first_quorum_round, sizeof rules->first_quorum_round);
 }
 
 /* Ends the entry of a part with weights. It is optional, and a server may ignore it. */
@@ -285,6 +333,7 @@ static void put_push(struct entry_room *room, const struct record *record)
     push->flags = key->digest.final ? PUSH_FINAL : 0u;
     push->flags |= record->push.lacks_weight ? PUSH_LACKS_WEIGHT : 0u;
     push->flags |= record->push.is_awaited ? PUSH_IS_AWAITED : 0u;
+    push->flags |= record->push.rates != nullptr ? PUSH_HAS_RATES : 0u;
     push->weight = key->digest.weight;
     push->client = key->client;
     push->n_terms = n_terms;
@@ -296,6 +345,8 @@ static void put_push(struct entry_room *room, const struct record *record)
                                        .node = record->push.terms[i].node,
                                        .dtype_and_length = (uint32_t)record->push.terms[i].dtype |
                                                            record->push.terms[i].length << 8};
+    if (record->push.rates != nullptr)
+        put_bytes(room, record->push.rates, n_terms * sizeof *record->push.rates);
     if (push->offset == IN_ENTRY)
         put_bytes(room, record->push.body, body_bytes);
 }
@@ -358,6 +409,7 @@ void entry_write(struct entry_room *room, const struct record *record)
     unsigned char *start = room->at;
     switch (record->kind) {
     case RECORD_PART:
+    case RECORD_GROWN:
         put_part(room, record->spec);
         put_bytes(room, &record->uid, sizeof record->uid);
         if (record->spec->has_elastic_spec)
@@ -411,7 +463,9 @@ void entry_copy(struct entry_room *room, const struct entry *entry, uint64_t rou
     } else {
         put_bytes(room, entry, entry->bytes);
     }
-    const uint32_t kind = entry->kind == RECORD_SNAPSHOT ? RECORD_SUMS : entry->kind;
+    const uint32_t kind = entry->kind == RECORD_SNAPSHOT ? RECORD_SUMS
+                          : entry->kind == RECORD_GROWN  ? RECORD_PART
+                                                         : entry->kind;
     entry_finish(room, start, kind, entry->part, round);
 }
 
@@ -572,6 +626,66 @@ bool entry_elastic_job(const struct entry *entry, struct elastic_change *change)
 static const char too_short[] = "an entry is too short";
 static const char no_scratch[] = "memory is exhausted";
 
+static bool get_number(struct entry_rest *rest, uint64_t *number)
+{
+    const uint64_t *from = get_bytes(rest, sizeof *from);
+    if (from != nullptr)
+        *number = *from;
+    return from != nullptr;
+}
+
+static const char *read_optimizer(struct entry_rest *rest, struct arena *scratch,
+                                  const struct optimizer **to)
+{
+    const struct entry_optimizer *from = get_bytes(rest, sizeof *from);
+    struct optimizer *optimizer = arena_alloc(scratch, sizeof *optimizer);
+    if (from == nullptr || optimizer == nullptr)
+        return from == nullptr ? too_short : no_scratch;
+    *optimizer = (struct optimizer){.kind = (enum optimizer_kind)from->kind,
+                                    .nesterov = from->nesterov != 0,
+                                    .rowwise = from->rowwise != 0};
+    memcpy(optimizer->numbers, from->numbers, sizeof optimizer->numbers);
+    *to = optimizer;
+    return nullptr;
+}
+
+static const char *read_init(struct entry_rest *rest, struct arena *scratch,
+                             const struct uniform **to)
+{
+    const struct entry_init *from = get_bytes(rest, sizeof *from);
+    struct uniform *init = arena_alloc(scratch, sizeof *init);
+    if (from == nullptr || init == nullptr)
+        return from == nullptr ? too_short : no_scratch;
+    *init = (struct uniform){from->low, from->high, from->seed};
+    *to = init;
+    return nullptr;
+}
+
+static const char *read_node(struct entry_rest *rest, struct arena *scratch, struct node_spec *to)
+{
+    const struct entry_node *node = get_bytes(rest, sizeof *node);
+    const uint64_t *shape = node == NULL ? NULL : get_array(rest, node->ndim, sizeof *shape);
+    const char *name = shape == NULL ? NULL : get_name(rest);
+    if (name == NULL)
+        return too_short;
+    *to = (struct node_spec){.name = name,
+                             .dtype = node->dtype,
+                             .shape = shape,
+                             .ndim = node->ndim,
+                             .requires_grad = node->requires_grad != 0,
+                             .expected = node->flags & NODE_TABLE ? 0 : node->expected,
+                             .rows = node->flags & NODE_TABLE ? node->expected : 0,
+                             .auxiliary = (node->flags & NODE_AUXILIARY) != 0,
+                             .is_loss = (node->flags & NODE_LOSS) != 0};
+    const char *why =
+        node->flags & NODE_HAS_OPTIMIZER ? read_optimizer(rest, scratch, &to->optimizer) : nullptr;
+    if (why == nullptr && node->flags & NODE_HAS_INIT)
+        why = read_init(rest, scratch, &to->init);
+    if (why == nullptr && node->flags & NODE_HAS_CAPACITY && !get_number(rest, &to->capacity))
+        why = too_short;
+    return why;
+}
+
 static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch,
                                   struct record *record)
 {
@@ -585,20 +699,9 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
     if (spec == NULL || nodes == NULL)
         return no_scratch;
     for (size_t i = 0; i < part->n_nodes; i++) {
-        const struct entry_node *node = get_bytes(rest, sizeof *node);
-        const uint64_t *shape = node == NULL ? NULL : get_array(rest, node->ndim, sizeof *shape);
-        const char *node_name = shape == NULL ? NULL : get_name(rest);
-        if (node_name == NULL)
-            return too_short;
-        nodes[i] = (struct node_spec){.name = node_name,
-                                      .dtype = node->dtype,
-                                      .shape = shape,
-                                      .ndim = node->ndim,
-                                      .requires_grad = node->requires_grad != 0,
-                                      .expected = node->flags & NODE_TABLE ? 0 : node->expected,
-                                      .rows = node->flags & NODE_TABLE ? node->expected : 0,
-                                      .auxiliary = (node->flags & NODE_AUXILIARY) != 0,
-                                      .is_loss = (node->flags & NODE_LOSS) != 0};
+        const char *why = read_node(rest, scratch, &nodes[i]);
+        if (why != nullptr)
+            return why;
     }
     *spec = (struct part_spec){.job = job,
                                .name = name,
@@ -625,6 +728,13 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
             return too_short;
         spec->spread = (struct spread){spread->servers_hash, spread->servers, spread->model_nodes};
     }
+    const char *why = part->flags & PART_HAS_OPTIMIZER
+                          ? read_optimizer(rest, scratch, &spec->optimizer)
+                          : nullptr;
+    if (why != nullptr)
+        return why;
+    if (part->flags & PART_HAS_GOT_QUORUM && !get_number(rest, &spec->rules.first_quorum_round))
+        return too_short;
     const uint64_t *uid = get_bytes(rest, sizeof *uid);
     if (uid == NULL)
         return too_short;
@@ -701,6 +811,9 @@ static const char *read_push(struct entry_rest *rest, struct arena *scratch, str
                                  .dtype = (enum dtype)(from[i].dtype_and_length & 0xff),
                                  .length = from[i].dtype_and_length >> 8};
     record->push.terms = terms;
+    if (push->flags & PUSH_HAS_RATES &&
+        (record->push.rates = get_array(rest, push->n_terms, sizeof(double))) == nullptr)
+        return too_short;
     const struct entry_tensors tensors = {push->offset, push->hash, push->body_bytes};
     if (push->body_bytes > PUSH_INLINE_BYTES || push->offset != IN_ENTRY)
         return read_tensors(rest, scratch, tensors, &record->push.stored, &record->push.body);
@@ -765,6 +878,8 @@ const char *entry_read(const struct entry *entry, struct arena *scratch, struct 
     record->round = entry->round;
     switch (entry->kind) {
     case RECORD_PART:
+    case RECORD_GROWN:
+        record->kind = RECORD_PART;
         return read_part_spec(&rest, scratch, record);
     case RECORD_PUSH:
     case RECORD_BLOB:

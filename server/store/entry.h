@@ -31,7 +31,8 @@ struct entry_room {
 void entry_write(struct entry_room *room, const struct record *record);
 
 /* Appends an entry of another log. The round of a part is replaced. without_body: a push loses its
- * contributions and its body, and sums their bytes. A RECORD_SNAPSHOT becomes a RECORD_SUMS. */
+ * contributions and its body, and sums their bytes. A RECORD_SNAPSHOT becomes a RECORD_SUMS, and a
+ * RECORD_GROWN a RECORD_PART. */
 void entry_copy(struct entry_room *room, const struct entry *entry, uint64_t round,
                 bool without_body);
 

@@ -20,6 +20,37 @@ static enum code refuse_header_size(struct error *error)
                      "cannot read the request: its header needs too much memory");
 }
 
+/* Leaves *to nullptr for an absent message. Returns false if the arena is full. */
+static bool decode_optimizer(struct arena *arena, const Gradfold__V1__Optimizer *from,
+                             const struct optimizer **to)
+{
+    struct optimizer *optimizer = from ? arena_alloc(arena, sizeof *optimizer) : nullptr;
+    if (optimizer)
+        *optimizer = (struct optimizer){
+            .kind = (enum optimizer_kind)FIELD(from, kind, 0),
+            .nesterov = from->nesterov,
+            .rowwise = from->rowwise,
+            .numbers = {[NUMBER_LR] = from->lr,
+                        [NUMBER_WEIGHT_DECAY] = from->weight_decay,
+                        [NUMBER_MOMENTUM] = from->momentum,
+                        [NUMBER_BETA1] = from->beta1,
+                        [NUMBER_BETA2] = from->beta2,
+                        [NUMBER_EPS] = from->eps,
+                        [NUMBER_INITIAL_ACCUMULATOR_VALUE] = from->initial_accumulator_value}};
+    *to = optimizer;
+    return optimizer || !from;
+}
+
+static bool decode_init(struct arena *arena, const Gradfold__V1__Uniform *from,
+                        const struct uniform **to)
+{
+    struct uniform *init = from ? arena_alloc(arena, sizeof *init) : nullptr;
+    if (init)
+        *init = (struct uniform){from->low, from->high, from->seed};
+    *to = init;
+    return init || !from;
+}
+
 static enum code decode_create_job(struct arena *arena, const Gradfold__V1__CreateJob *message,
                                    struct decoded *to, struct error *error)
 {
@@ -41,7 +72,12 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
             .is_loss = node->loss,
             .rows = node->rows,
             .rounding = (uint32_t)node->rounding,
+            .capacity = node->capacity,
+            .stored_rows = node->stored_rows,
         };
+        if (!decode_optimizer(arena, node->optimizer, &nodes[i].optimizer) ||
+            !decode_init(arena, node->init, &nodes[i].init))
+            return refuse_header_size(error);
     }
     to->spec = (struct part_spec){
         .job = text_or_empty(from->name),
@@ -72,6 +108,8 @@ static enum code decode_create_job(struct arena *arena, const Gradfold__V1__Crea
         .has_elastic_spec = from->elastic_spec != NULL,
         .run = message->run,
     };
+    if (!decode_optimizer(arena, from->optimizer, &to->spec.optimizer))
+        return refuse_header_size(error);
     if (from->elastic_spec)
         to->spec.elastic_spec = (struct elastic_spec){
             .microbatches = from->elastic_spec->microbatches,
@@ -219,6 +257,9 @@ static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *m
     const struct scalar *scalars = decode_scalars(arena, from->scalars, from->n_scalars);
     if (!scalars)
         return refuse_header_size(error);
+    if (from->n_lr_nodes != from->n_lrs)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "`lrs` needs one rate for each of `lr_nodes`");
     to->push = (struct push_offer){
         .job = text_or_empty(from->job),
         .part = text_or_empty(from->part),
@@ -238,6 +279,11 @@ static enum code decode_push(struct arena *arena, const Gradfold__V1__Request *m
         .is_paired = message->defer,
         .is_initial = from->initial,
         .first_element = from->first_element,
+        .has_lr = from->has_lr,
+        .lr = from->lr,
+        .lr_nodes = from->lr_nodes,
+        .lrs = from->lrs,
+        .n_lrs = from->n_lrs,
         .has_hold = from->has_hold_ms,
         .hold_ms = from->hold_ms,
         .has_checksum = from->has_body_checksum,

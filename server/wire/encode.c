@@ -10,6 +10,7 @@
 #include "core/elastic/presence.h"
 #include "core/elastic/tombstones.h"
 #include "core/requests/pull.h"
+#include "core/rounds/id_tables.h"
 #include "core/rounds/round.h"
 #include "core/rounds/weights.h"
 #include "proto/descriptors.h"
@@ -54,16 +55,56 @@ static void encode_node(const struct node *node, Gradfold__V1__Node *to)
     SET(to, requires_grad, node->requires_grad);
     SET(to, expected, node->expected);
     SET(to, auxiliary, node->auxiliary);
-    if (node->rows > 0)
-        SET(to, rows, node->rows);
     if (node->is_loss)
         SET(to, loss, true);
     if (node->rounding != ROUNDING_OFF)
         SET(to, rounding, (Gradfold__V1__Rounding)node->rounding);
 }
 
-bool encode_nodes(struct arena *arena, const struct tape *tape, struct encoded *description)
+static bool encode_optimizer(struct arena *arena, const struct optimizer *from,
+                             Gradfold__V1__Optimizer **message)
 {
+    Gradfold__V1__Optimizer *to = *message = arena_alloc(arena, sizeof *to);
+    if (!to)
+        return false;
+    gradfold__v1__optimizer__init(to);
+    SET(to, kind, (Gradfold__V1__OptimizerKind)from->kind);
+    to->has_lr = (to->lr = from->numbers[NUMBER_LR]) != 0;
+    to->has_weight_decay = (to->weight_decay = from->numbers[NUMBER_WEIGHT_DECAY]) != 0;
+    to->has_momentum = (to->momentum = from->numbers[NUMBER_MOMENTUM]) != 0;
+    to->has_beta1 = (to->beta1 = from->numbers[NUMBER_BETA1]) != 0;
+    to->has_beta2 = (to->beta2 = from->numbers[NUMBER_BETA2]) != 0;
+    to->has_eps = (to->eps = from->numbers[NUMBER_EPS]) != 0;
+    to->initial_accumulator_value = from->numbers[NUMBER_INITIAL_ACCUMULATOR_VALUE];
+    to->has_initial_accumulator_value = to->initial_accumulator_value != 0;
+    to->has_nesterov = to->nesterov = from->nesterov;
+    to->has_rowwise = to->rowwise = from->rowwise;
+    return true;
+}
+
+static bool encode_held_node(struct arena *arena, const struct held_node *held,
+                             Gradfold__V1__Node *to)
+{
+    if (held->rows > 0)
+        SET(to, rows, held->rows);
+    if (held->table) {
+        SET(to, capacity, held->capacity);
+        SET(to, stored_rows, held->table->stored);
+    }
+    if (held->has_init) {
+        if (!(to->init = arena_alloc(arena, sizeof *to->init)))
+            return false;
+        gradfold__v1__uniform__init(to->init);
+        SET(to->init, low, held->init.low);
+        SET(to->init, high, held->init.high);
+        SET(to->init, seed, held->init.seed);
+    }
+    return !held->has_own_optimizer || encode_optimizer(arena, &held->optimizer, &to->optimizer);
+}
+
+bool encode_nodes(struct arena *arena, const struct part *part, struct encoded *description)
+{
+    const struct tape *tape = &part->tape;
     Gradfold__V1__JobSpec *to = description->describe_job.job->spec;
     Gradfold__V1__Node *nodes = arena_alloc(arena, tape->size * sizeof *nodes);
     to->nodes = arena_alloc(arena, tape->size * sizeof *to->nodes);
@@ -73,6 +114,8 @@ bool encode_nodes(struct arena *arena, const struct tape *tape, struct encoded *
     for (size_t i = 0; i < tape->size; i++) {
         encode_node(&tape->nodes[i], &nodes[i]);
         to->nodes[i] = &nodes[i];
+        if (part->held && !encode_held_node(arena, &part->held[i], &nodes[i]))
+            return false;
     }
     return true;
 }
@@ -146,6 +189,9 @@ static Gradfold__V1__JobStatus *encode_part(struct arena *arena, const struct pa
     if (part->is_elastic && !encode_elastic(arena, part, spec))
         return NULL;
     if (part_is_share(part) && !encode_spread(arena, part, spec))
+        return NULL;
+    if (part->optimizer.kind > OPTIMIZER_ADD &&
+        !encode_optimizer(arena, &part->optimizer, &spec->optimizer))
         return NULL;
     spec->name = (char *)part->job->name;
     spec->part = (char *)part->name;

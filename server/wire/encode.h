@@ -51,7 +51,7 @@ MUST_USE enum code encode_reply(struct arena *arena, const struct core *core,
 
 /* Adds the nodes to the reply to a DescribeJob. The nodes of a job never change, so this needs a
  * reference to the job, but not the core's mutex. False: the arena is full. */
-MUST_USE bool encode_nodes(struct arena *arena, const struct tape *tape,
+MUST_USE bool encode_nodes(struct arena *arena, const struct part *part,
                            struct encoded *description);
 
 /* Encodes a response without a result. *to borrows the message. */

@@ -38,6 +38,7 @@
 #include "core/requests/in_place.h"
 #include "core/requests/initial_weights.h"
 #include "core/requests/intake.h"
+#include "core/requests/new_rows.h"
 #include "core/requests/pull.h"
 #include "core/requests/push_check.h"
 #include "core/requests/reply.h"
@@ -70,11 +71,11 @@ static enum code check_body(const struct intake *intake, struct error *error)
     }
     if (check->non_finite) {
         const uint64_t first = check->bad_node == push->terms[0].node ? push->first_element : 0;
-        const char *name = push->part->tape.nodes[check->bad_node].name;
+        const char *name = push->part->tape.nodes[array_node(check->bad_node)].name;
         return error_set(error, CODE_NON_FINITE,
                          "node %" PRIu32 ": element %" PRIu64 " is NaN or infinite%s%s%s",
-                         check->bad_node, first + check->bad_index, name[0] == '\0' ? "" : " ('",
-                         name, name[0] == '\0' ? "" : "')");
+                         array_node(check->bad_node), first + check->bad_index,
+                         name[0] == '\0' ? "" : " ('", name, name[0] == '\0' ? "" : "')");
     }
     return CODE_OK;
 }
@@ -133,6 +134,7 @@ static void add_grad_all(struct core *core, struct update *update, struct peer *
                                             .n_terms = staged ? push->n_terms : 0,
                                             .body = staged ? push->body : NULL,
                                             .stored = peer->intake.stored,
+                                            .rates = push->rates,
                                             .lacks_weight = push->lacks_weight,
                                             .is_awaited = is_awaited(push)}});
     core->stats.pushes_accepted++;
@@ -171,6 +173,8 @@ static void commit_push(struct core *core, const struct event *event, struct upd
     /* The push can be in a later round now. */
     if (code == CODE_OK && repeated == NULL && push->any_round)
         code = admission_continue(core, push->part, reply);
+    if (code == CODE_OK && repeated == NULL)
+        code = new_rows_claim(core, update, round, push, reply);
     intake_take(core, event->peer);
     if (code == CODE_OK && repeated == NULL) {
         add_grad_all(core, update, event->peer, round, push, event->now_ms);

@@ -4,6 +4,7 @@
 
 #include "core/elastic/elastic_job.h"
 #include "core/requests/delete_job.h"
+#include "core/requests/growth.h"
 #include "core/requests/initial_weights.h"
 #include "core/requests/runs.h"
 #include "core/rounds/admission.h"
@@ -11,6 +12,7 @@
 #include "core/rounds/jobs.h"
 #include "core/rounds/memory.h"
 #include "core/rounds/part.h"
+#include "core/rounds/pins.h"
 #include "core/rounds/recording.h"
 #include "core/rounds/snapshots.h"
 #include "core/rounds/weights.h"
@@ -26,12 +28,13 @@ void core_draft(const struct part_spec *spec, struct draft *draft)
     if (spec->has_elastic_spec) {
         part->elastic = elastic_job_new(part, &spec->elastic_spec);
         part->free_elastic_job = elastic_job_free;
-        if (part->elastic == NULL) {
-            draft_free(draft);
-            error_set(&draft->error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
-            return;
-        }
     }
+    if ((spec->has_elastic_spec && part->elastic == NULL) || !pin_prepare_closing(part)) {
+        draft_free(draft);
+        error_set(&draft->error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+        return;
+    }
+    part->slot_bytes = part->model_bytes;
     admission_plan(part);
 }
 
@@ -135,13 +138,12 @@ static enum code create_part(struct core *core, const struct event *event, const
         part->elastic->left_ms = core->now_ms;
     const bool is_replica = part->kind == PART_CHECKPOINT && event->spec->run != 0;
     part->uid = is_replica ? event->spec->run : most(core->config.uid_seed + part->id, 1);
-    record_add(
-        core, part, &part->record,
-        (struct record){.kind = RECORD_PART,
-                        .round = round_open(part)->number,
-                        .spec = event->spec,
-                        .uid = part->uid,
-                        .snapshot_bytes = part->rules.holds_weights ? part->grads_bytes : 0});
+    record_add(core, part, &part->record,
+               (struct record){.kind = RECORD_PART,
+                               .round = round_open(part)->number,
+                               .spec = event->spec,
+                               .uid = part->uid,
+                               .snapshot_bytes = part->slot_bytes});
     if (must_hold) /* a restart plans the part without this knowledge */
         record_reservation(core, part);
     if (part->kind == PART_GRADIENTS)
@@ -182,7 +184,6 @@ static enum code confirm_run(struct core *core, struct elastic_job *elastic,
 static enum code confirm_part(struct core *core, const struct event *event, struct part *part,
                               struct reply *reply)
 {
-    struct reservation reservation = part->reservation;
     if (part->kind == PART_CHECKPOINT && event->spec->has_elastic_spec) {
         if (confirm_run(core, part->elastic, event->spec, &reply->error) != CODE_OK)
             return reply->error.code;
@@ -190,9 +191,11 @@ static enum code confirm_part(struct core *core, const struct event *event, stru
     if (part->kind == PART_GRADIENTS && event->spec->n_chunks > 0 &&
         event->spec->placement.id != part->placement.id)
         return error_set(&reply->error, CODE_NOT_FOUND, "the placement has been replaced");
-    if (part_compare(part, event->spec, &reply->error) != CODE_OK)
+    if (part_compare(part, event->spec, &reply->error) != CODE_OK ||
+        part_grow(core, part, event->spec, reply) != CODE_OK)
         return reply->error.code;
     job_use(core, event->peer, part->job);
+    struct reservation reservation = part->reservation;
     if (!part->internal || part->kind == PART_GRADIENT_SHARD)
         reservation = admission_reservation_for_round(part);
     if (admission_grow(core, part, &reservation, reply) != CODE_OK)

@@ -2,6 +2,7 @@
 
 #include <stdlib.h>
 
+#include "core/rounds/arrays.h"
 #include "core/rounds/pins.h"
 #include "core/state.h"
 
@@ -9,35 +10,55 @@
 
 static enum code refuse_piece(struct error *error)
 {
-    return error_set(error, CODE_INVALID_ARGUMENT,
-                     "a piece has at most %d bytes of held weights, from ascending nodes that it "
-                     "lists, and no rows",
-                     LIMIT_PIECE_BYTES);
+    return error_set(
+        error, CODE_INVALID_ARGUMENT,
+        "a piece has at most %d bytes of held weights, from arrays that it lists in their "
+        "order, and no rows",
+        LIMIT_PIECE_BYTES);
 }
 
-/* Each node of the answer is a vector. Returns false unless the nodes have the piece. */
-static bool list_vectors(const struct part *part, const struct pull_offer *ask,
-                         struct pulled_copy *copy)
+/* Each array of the answer is a vector. Returns false unless the arrays have the piece. pin: nullptr
+ * for the first piece, whose arrays must not grow. */
+static bool list_vectors(const struct part *part, const struct pin *pin,
+                         const struct pull_offer *ask, struct pulled_copy *copy)
 {
     uint64_t *shapes = (void *)(copy->nodes + ask->n_nodes);
-    uint64_t left = ask->piece.elements;
+    uint64_t left = ask->piece.elements, end = 0;
     for (size_t i = 0; i < ask->n_nodes; i++) {
-        struct node node = part->tape.nodes[ask->nodes[i]];
-        const uint64_t first = i == 0 ? ask->piece.first_element : 0;
-        if (first > node.elements || (i > 0 && ask->nodes[i] <= ask->nodes[i - 1]))
+        const struct array array = array_by_id(part, ask->nodes[i]);
+        if (!array.exists || (array.grows && pin == nullptr))
             return false;
-        const uint64_t from = node.offset + first * dtype_size(node.dtype);
-        node.elements = shapes[i] = least(left, node.elements - first);
-        node.bytes = node.elements * dtype_size(node.dtype);
-        node.shape = &shapes[i];
-        node.ndim = 1;
-        node.offset = copy->bytes;
-        copy->nodes[i] =
-            (struct copied_node){.node = node, .id = (uint32_t)ask->nodes[i], .from = from};
-        copy->bytes += node.bytes;
-        left -= node.elements;
+        const uint32_t id = array_node(ask->nodes[i]);
+        const enum array_kind kind = (enum array_kind)(ask->nodes[i] >> ARRAY_KIND_SHIFT);
+        const struct image_span span =
+            array.grows ? pin_array(pin, id, kind)
+                        : (struct image_span){nullptr, part->held[id].offsets[kind], array.bytes};
+        const uint64_t size = dtype_size(array.dtype),
+                       first = i == 0 ? ask->piece.first_element : 0;
+        if (first > span.bytes / size || span.offset < end)
+            return false;
+        shapes[i] = least(left, span.bytes / size - first);
+        copy->nodes[i] = (struct copied_node){.node = {.dtype = array.dtype,
+                                                       .shape = &shapes[i],
+                                                       .ndim = 1,
+                                                       .elements = shapes[i],
+                                                       .bytes = shapes[i] * size,
+                                                       .offset = copy->bytes},
+                                              .id = (uint32_t)ask->nodes[i],
+                                              .from = span.offset + first * size};
+        copy->bytes += shapes[i] * size;
+        left -= shapes[i];
+        end = span.offset + span.bytes;
     }
     return left == 0 && copy->bytes <= LIMIT_PIECE_BYTES;
+}
+
+static enum code refuse_ended(struct error *error)
+{
+    return error_set(error, CODE_STALE_ROUND,
+                     "the server has ended this export, because its connection was lost, or "
+                     "because it stalled for %d s while others waited",
+                     STALLED_EXPORT_MS / 1000);
 }
 
 enum code export_piece_new(const struct part *part, struct peer *peer, const struct pull_offer *ask,
@@ -55,7 +76,10 @@ enum code export_piece_new(const struct part *part, struct peer *peer, const str
     list_init(&made->of_peer);
     list_append(&peer->pieces, &made->of_peer);
     *copy = made;
-    return list_vectors(part, ask, made) ? CODE_OK : refuse_piece(error);
+    if (!ask->piece.begins && part->exporter != peer)
+        return refuse_ended(error);
+    const struct pin *pin = ask->piece.begins ? nullptr : part->pins[PIN_OF_EXPORT];
+    return list_vectors(part, pin, ask, made) ? CODE_OK : refuse_piece(error);
 }
 
 enum code export_read(struct core *core, struct part *part, const struct peer *peer,
@@ -63,10 +87,7 @@ enum code export_read(struct core *core, struct part *part, const struct peer *p
 {
     struct pin *pin = part->pins[PIN_OF_EXPORT];
     if (part->exporter != peer || copy->nodes[0].from < pin->read)
-        return error_set(error, CODE_STALE_ROUND,
-                         "the server has ended this export, because its connection was lost, or "
-                         "because it stalled for %d s while others waited",
-                         STALLED_EXPORT_MS / 1000);
+        return refuse_ended(error);
     copy->data = malloc(copy->bytes + 1);
     if (copy->data == nullptr)
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
@@ -76,7 +97,7 @@ enum code export_read(struct core *core, struct part *part, const struct peer *p
     *version = pin->version;
     if (pin->read > before)
         part->exported_ms = core->now_ms;
-    if (pin->read == part->grads_bytes && copy->bytes > 0)
+    if (pin->read == pin->bytes && copy->bytes > 0)
         export_end(core, part);
     return CODE_OK;
 }

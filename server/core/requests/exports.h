@@ -1,4 +1,4 @@
-/* An export pulls one version of held weights in pieces, in the order of the nodes.
+/* An export pulls one version of held weights in pieces, in the order of its image (rounds/arrays.h).
  *
  * 1. Its first pull waits like any other, and pins the version: see core/rounds/pins.h.
  * 2. Its later pulls are answered at once.

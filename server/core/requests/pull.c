@@ -219,7 +219,8 @@ static void take_sums(struct core *core, struct pull *pull, const struct round *
     /* No fold changes the weights now, because the pull has waited for all closing rounds. */
     if (pull->copy != NULL && pull->copy->is_piece) {
         take_first_piece(core, pull, round->number);
-    } else if (pull->copy != NULL && !pulled_copy_fill(core, round->part, pull->copy)) {
+    } else if (pull->copy != NULL &&
+               !pulled_copy_fill(core, round->part, pull->copy, &pull->reply.error)) {
         pulled_copy_free(core, round->part, pull->copy);
         pull->copy = NULL;
     }
@@ -511,6 +512,13 @@ static enum code check_has_mean(const struct round *round, struct error *error)
     return CODE_OK;
 }
 
+/* Only an export reads the state of an optimizer. */
+static bool names_array(const struct part *part, const struct pull_offer *ask, uint64_t id)
+{
+    return array_by_id(part, id).exists &&
+           (ask->piece.exists || id >> ARRAY_KIND_SHIFT == ARRAY_IDS);
+}
+
 static enum code check_asked_nodes(const struct part *part, const struct pull_offer *ask,
                                    struct error *error)
 {
@@ -518,8 +526,11 @@ static enum code check_asked_nodes(const struct part *part, const struct pull_of
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "cannot pull %zu nodes at once; the limit is %d", ask->n_nodes,
                          LIMIT_NODES);
+    if (ask->n_nodes == 0 && part->n_id_tables > 0)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "cannot pull: the job has tables with raw ids, so a pull lists its nodes");
     for (size_t i = 0; i < ask->n_nodes; i++)
-        if (ask->nodes[i] >= part->tape.size)
+        if (ask->nodes[i] >= part->tape.size && !names_array(part, ask, ask->nodes[i]))
             return error_set(error, CODE_UNKNOWN_NODE,
                              "cannot pull node %" PRIu64 ": the job has %zu nodes", ask->nodes[i],
                              part->tape.size);

@@ -1,5 +1,6 @@
 /* The answer to a pull of rows, or of a small share of the weights. A reply that read the weights
- * themselves would make the next fold copy all of them, so such a pull gets a copy of its own. */
+ * themselves would make the next fold copy all of them, so such a pull gets a copy of its own.
+ * With raw ids, each pull does, because the rows have no second buffer. */
 #pragma once
 
 #include "core/core.h"
@@ -8,13 +9,15 @@
 struct copied_node {
     struct node node; /* as the answer has it; `offset` is in pulled_copy.data */
     uint32_t id;
-    const unsigned char *ids; /* node.shape[0] ids; NULL: the whole node */
-    uint64_t from;            /* in a piece: where the values begin in the weights */
+    bool has_ids; /* node.shape[0] ids; false: the whole node */
+    uint64_t
+        from; /* where the ids are in pulled_copy.data, or in a piece the values in the image */
 };
 
 struct pulled_copy {
     unsigned char *data; /* a block of the pool, with the ids and then the tensors */
     uint64_t bytes;
+    uint64_t ids_bytes;
     /* The pull is one of an export: see exports.h. Then `data` is from malloc(), and pins_bytes() has
      * reserved it, so that a server without free memory can still export its jobs. */
     bool is_piece;
@@ -30,9 +33,10 @@ MUST_USE enum code pulled_copy_new(struct core *core, struct part *part,
                                    struct error *error);
 
 /* Copies the newest version. No fold may be changing it. A pull without rows takes its memory only
- * now, because the fold that it waits for may need that. Returns false if there is none: then the
- * pull can read the weights themselves. */
-MUST_USE bool pulled_copy_fill(struct core *core, struct part *part, struct pulled_copy *copy);
+ * now, because the fold that it waits for may need that. Returns false if the pull is to read
+ * the weights themselves, because there is none. If it cannot do that either, it gets an error. */
+MUST_USE bool pulled_copy_fill(struct core *core, struct part *part, struct pulled_copy *copy,
+                               struct error *error);
 
 /* NULL is allowed. */
 void pulled_copy_free(struct core *core, struct part *part, struct pulled_copy *copy);

@@ -30,6 +30,7 @@
 #include "core/requests/push.h"
 
 #include <inttypes.h>
+#include <string.h>
 #define XXH_STATIC_LINKING_ONLY /* for a state on the stack */
 #include <xxhash.h>
 
@@ -47,6 +48,7 @@
 #include "core/rounds/part.h"
 #include "core/rounds/partial_sums.h"
 #include "core/rounds/pushes.h"
+#include "core/rounds/rates.h"
 #include "core/rounds/sources.h"
 #include "core/rounds/traces.h"
 #include "core/rounds/weights.h"
@@ -156,7 +158,7 @@ static enum code check_weight(const struct part *part, uint32_t weight, struct e
     if (weight > 1 && part->rules.accumulation != ACCUMULATION_EXACT)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "weight %" PRIu32 "; weights need accumulation EXACT", weight);
-    if (weight > 1 && part->rules.sums_by_default)
+    if (weight > 1 && part->rules.sums_by_default && !part_has_optimizers(part))
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "weight %" PRIu32 " would add the change %" PRIu32 " times, because the "
                          "job was created without a reduction. Create a job with "
@@ -277,9 +279,9 @@ static void fill_terms(struct push *push, const struct push_offer *offer)
     for (size_t i = 0; i < offer->n_contributions; i++) {
         const struct contribution *c = &offer->contributions[i];
         offset += i > 0 ? contribution_bytes(c - 1) : 0;
-        const struct node *node = &push->part->tape.nodes[c->node];
+        const struct node *node = &push->part->tape.nodes[array_node(c->node)];
         const bool has_length = node->rows > 0 || push->kind == PUSH_INITIAL;
-        const bool has_ids = node->rows > 0 && c->dtype == DTYPE_I64;
+        const bool has_ids = node->rows > 0 && c->dtype == DTYPE_I64 && push->kind != PUSH_INITIAL;
         if (node->requires_grad && !has_ids)
             *term++ = (struct term){.push = push,
                                     .offset = offset,
@@ -300,13 +302,17 @@ static enum code begin_intake(struct core *core, struct offer_check *check, stru
     struct intake *intake = &check->event->peer->intake;
     const struct part_rules *rules = &push->part->rules;
     must(intake->state == INTAKE_NONE);
+    if (!rates_copy(push, check->event->offer)) {
+        push_end(core, push);
+        return refuse_push_for_memory(check);
+    }
     if (in_place_may_save_store(core, push))
         push->hold = HOLD_UNSTORED;
     intake->check = (struct body_check){
         .reject_non_finite = rules->non_finite == NON_FINITE_REJECT,
         .unrecorded = rules->durability == DURABILITY_MEMORY || push->hold == HOLD_UNSTORED ||
                       push->kind == PUSH_INITIAL,
-        .is_kept_long = rules->holds_weights && push->part->grads_bytes > LOGGED_WEIGHTS_BYTES_MAX};
+        .is_kept_long = rules->holds_weights && push->part->model_bytes > LOGGED_WEIGHTS_BYTES_MAX};
     if (push->digest.has_checksum) {
         intake->check.xxh3 = XXH3_createState();
         if (intake->check.xxh3 == NULL) {
@@ -402,7 +408,8 @@ static enum code take_offer(struct core *core, struct offer_check *check)
         if (check_assignment(core, check) != CODE_OK)
             return error->code;
     }
-    if (check_weight(probe->part, offer->weight, error) != CODE_OK)
+    if (check_weight(probe->part, offer->weight, error) != CODE_OK ||
+        rates_check(probe->part, offer, error) != CODE_OK)
         return error->code;
     if (offer->has_blob)
         return offer_blob(core, check);
@@ -771,6 +778,14 @@ static void word_hash_add(struct word_hash *hash, uint64_t word)
     hash->words[hash->n++] = word;
 }
 
+static void word_hash_add_rate(struct word_hash *hash, uint64_t node, double rate)
+{
+    uint64_t bits;
+    memcpy(&bits, &rate, sizeof bits);
+    word_hash_add(hash, ~node); /* no tensor has such a node */
+    word_hash_add(hash, bits);
+}
+
 static XXH128_hash_t hash_contributions(const struct push_offer *offer)
 {
     struct word_hash hash;
@@ -789,6 +804,10 @@ static XXH128_hash_t hash_contributions(const struct push_offer *offer)
         word_hash_add(&hash,
                       (uint64_t)offer->partial.high_components << 32 | offer->partial.skipped);
     }
+    if (offer->has_lr)
+        word_hash_add_rate(&hash, LIMIT_NODES, offer->lr);
+    for (size_t i = 0; i < offer->n_lrs; i++)
+        word_hash_add_rate(&hash, offer->lr_nodes[i], offer->lrs[i]);
     if (!hash.has_state)
         return XXH3_128bits(hash.words, hash.n * sizeof *hash.words);
     word_hash_flush(&hash);

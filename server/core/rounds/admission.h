@@ -7,6 +7,9 @@
 /* Sets part.needs of a new part. Any thread can call it. */
 void admission_plan(struct part *part);
 
+/* The bytes of part.list_bytes that follow part.model_bytes. */
+uint64_t admission_bytes_of_size(const struct part *part);
+
 /* The reservation with which the open round of the part can take one more push, and close. */
 struct reservation admission_reservation_for_round(const struct part *part);
 

@@ -44,7 +44,7 @@ static bool fold_blocks_of(const struct batch *batch, struct fold_item *item, ui
 {
     if (item->out == NULL)
         return accumulator_add(item->sum, &item->terms, block, blocks);
-    if (item->old != NULL) {
+    if (batch->round->part->rules.holds_weights) {
         weights_fold_blocks(batch, item, block, blocks);
         return true;
     }
@@ -162,9 +162,9 @@ void fold_task_run(struct fold_task *task)
     struct batch *batch = task->batch;
     uint64_t left = task->blocks;
     uint64_t block = task->block;
-    for (size_t kind = 0; kind < PIN_KINDS; kind++)
-        if (batch->pins[kind] != nullptr)
-            weights_fold_save(batch, batch->pins[kind]);
+    if (task == batch->tasks && batch->purpose == BATCH_CLOSE &&
+        batch->round->part->rules.holds_weights)
+        weights_fold_begin(batch);
     for (struct fold_item *item = &batch->items[task->item]; left > 0; item++, block = 0) {
         uint64_t n = fold_blocks(item->elements) - block;
         if (n > left)
@@ -189,6 +189,10 @@ static bool takes_part(const struct round *round, uint32_t id, enum batch_purpos
     if (purpose == BATCH_EARLY)
         return slot->first != NULL;
     const struct part *part = round->part;
+    if (weights_are_loading(part))
+        return part->held[id].awaits_init;
+    if (round->changes != nullptr && round->changes[id].claimed_rows > 0)
+        return true; /* also if the pushes that have claimed the rows are discarded */
     const bool has_past = part->tape.nodes[id].has_residuals || part->rules.holds_weights;
     return !slot->complete && (slot->eligible + slot->offered > 0 || (all && has_past));
 }
@@ -366,8 +370,10 @@ static uint64_t common_divisor(uint64_t a, uint64_t b)
 static void reduce_weights(struct batch *batch, struct fold_item *item)
 {
     struct tensor *tensors = batch->tensors + (item->terms.tensors - batch->tensors);
-    uint64_t divisor = item->weight;
-    item->terms.weight = item->weight;
+    const bool is_of_loss =
+        optimizer_takes_gradients(part_optimizer_kind(batch->round->part, item->node_id));
+    uint64_t divisor = is_of_loss ? batch->round->eligible_weight : item->weight;
+    item->terms.weight = divisor;
     if (item->rule.reduction != REDUCTION_MEAN || item->sum != NULL || item->out == NULL)
         return;
     for (size_t i = 0; i < item->terms.count && divisor != 1; i++)
@@ -484,7 +490,7 @@ static bool start_with_nodes(struct core *core, struct update *update, struct ro
     if (all)
         plan_items(round, purpose, true, nodes, &items, &tensors);
     const bool changes_weights = purpose == BATCH_CLOSE && round->part->rules.holds_weights;
-    if (items == 0 || (changes_weights && weights_are_loading(round->part)))
+    if (items == 0)
         return true;
     if (purpose != BATCH_EARLY && !ensure_results(core, round))
         return false;

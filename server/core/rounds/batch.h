@@ -31,6 +31,8 @@ struct fold_item {
     struct feedback feedback; /* feedback.after NULL: the node has no error feedback */
     const unsigned char *old; /* the weights before this round, which can be `out`; NULL: none */
     size_t n_seeds;           /* tensors behind those of `terms`, which add `old` */
+    double lr;                /* of a node whose optimizer takes gradients */
+    uint64_t steps;           /* its step count after this round; 1 if it has none */
     struct row_fold *rows;    /* the contributions to a table, which counts as one element; owned */
 };
 

@@ -74,7 +74,7 @@ static void scan(struct body_check *check, const struct push *push)
 {
     while (check->term < push->n_terms && !check->non_finite) {
         const struct term *term = &push->terms[check->term];
-        const struct node *node = &push->part->tape.nodes[term->node];
+        const struct node *node = &push->part->tape.nodes[array_node(term->node)];
         uint64_t end = term->offset + (dtype_has_scales(term->dtype)
                                            ? dtype_scales_bytes(term->dtype, node->elements)
                                            : term_elements(term, node) * dtype_size(term->dtype));

@@ -5,6 +5,7 @@
 #include <string.h>
 #include <xxhash.h>
 
+#include "core/rounds/id_tables.h"
 #include "core/rounds/memory.h"
 #include "core/rounds/part.h"
 #include "core/rounds/recording.h"
@@ -248,6 +249,8 @@ enum code parts_add(struct core *core, const char *name, struct part *part, uint
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
     core->kept_record_bytes += record_room_kept(part);
+    for (uint32_t i = 0; i < part->n_id_tables; i++)
+        part->id_tables[i].index.key = core->config.hash_seed;
     part->id = id;
     if (id > core->parts_made)
         core->parts_made = id;

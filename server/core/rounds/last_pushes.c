@@ -1,6 +1,7 @@
 #include "core/rounds/last_pushes.h"
 
 #include <stdlib.h>
+#include <string.h>
 
 uint64_t last_pushes_init(struct last_pushes *pushes, uint32_t world_size, uint32_t displaced_max)
 {
@@ -11,6 +12,17 @@ uint64_t last_pushes_init(struct last_pushes *pushes, uint32_t world_size, uint3
     *pushes = (struct last_pushes){
         .of_workers = all, .displaced = all + world_size, .displaced_max = displaced_max};
     return n * sizeof *all;
+}
+
+void last_pushes_exchange(struct last_pushes *pushes, struct last_pushes *larger,
+                          uint32_t world_size)
+{
+    const struct last_pushes old = *pushes;
+    *pushes = *larger;
+    *larger = old;
+    memcpy(pushes->of_workers, old.of_workers, world_size * sizeof *old.of_workers);
+    memcpy(pushes->displaced, old.displaced, old.n_displaced * sizeof *old.displaced);
+    pushes->n_displaced = old.n_displaced;
 }
 
 static struct last_push *find_displaced(const struct last_pushes *pushes, uint32_t worker,

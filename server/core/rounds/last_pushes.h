@@ -24,6 +24,10 @@ struct last_pushes {
 /* Returns the allocated bytes, or 0 without memory. Free `of_workers`. */
 uint64_t last_pushes_init(struct last_pushes *pushes, uint32_t world_size, uint32_t displaced_max);
 
+/* `pushes`, of so many workers, takes the memory of the larger and empty one, and gives it its own. */
+void last_pushes_exchange(struct last_pushes *pushes, struct last_pushes *larger,
+                          uint32_t world_size);
+
 /* Call it in the order of the rounds. */
 void last_pushes_note(struct last_pushes *pushes, uint64_t round,
                       const struct idempotency_key *key);

@@ -61,6 +61,9 @@ bool run_continues_in_round(const struct round *round, uint32_t id, uint32_t in_
     const struct slot *before = &round->slots[id - 1], *slot = &round->slots[id];
     if (part_takes_partial_sums(round->part)) /* its tensors can be packed or lent */
         return false;
+    if (part_optimizer_kind(round->part, id - 1) != OPTIMIZER_ADD ||
+        part_optimizer_kind(round->part, id) != OPTIMIZER_ADD)
+        return false;
     const bool has_accumulator = before->sum != NULL || slot->sum != NULL;
     const bool in_place_are_neighbors = before->offered == in_place && slot->offered == in_place;
     return !has_accumulator && in_place_are_neighbors &&

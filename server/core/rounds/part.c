@@ -6,6 +6,8 @@
 #include <string.h>
 
 #include "base/shape.h"
+#include "core/rounds/id_tables.h"
+#include "core/rounds/optimizer_check.h"
 #include "core/rounds/part_check.h"
 #include "core/rounds/seats.h"
 #include "core/state.h"
@@ -45,7 +47,7 @@ static bool build_tape(struct part *part, const struct part_spec *spec)
         return false;
     uint64_t *shapes = (void *)(nodes + spec->n_nodes);
     char *names = (void *)(shapes + n_dims);
-    uint64_t offset = 0;
+    uint64_t offset = arrays_weights_offset(spec);
     for (size_t i = 0; i < spec->n_nodes; i++) {
         const struct node_spec *s = &spec->nodes[i];
         struct node *n = &nodes[i];
@@ -65,6 +67,10 @@ static bool build_tape(struct part *part, const struct part_spec *spec)
             memcpy(shapes, s->shape, s->ndim * sizeof *shapes);
         memcpy(names, s->name, name_size);
         must(shape_size(n->dtype, n->shape, n->ndim, &n->elements, &n->bytes));
+        if (s->capacity > 0)
+            must(shape_size(n->dtype, n->shape + 1, n->ndim - 1, &n->width, &(uint64_t){}));
+        else if (n->rows > 0 && n->shape[0] > 0)
+            n->width = n->elements / n->shape[0];
         if (n->requires_grad)
             offset = n->offset + n->bytes;
         part->has_tables |= n->rows > 0;
@@ -75,7 +81,7 @@ static bool build_tape(struct part *part, const struct part_spec *spec)
         names += name_size;
     }
     part->tape = (struct tape){.nodes = nodes, .size = spec->n_nodes};
-    part->grads_bytes = offset;
+    part->grads_bytes = part->version_bytes = offset;
     return true;
 }
 
@@ -162,7 +168,8 @@ enum code part_create(const struct part_spec *spec, struct part **part, struct e
     p->seats = n_seats > 0 ? calloc(n_seats, sizeof *p->seats) : NULL;
     const bool lacks_seats = n_seats > 0 && p->seats == NULL;
     if (p->name == NULL || last_pushes_bytes == 0 || p->pushers == NULL || lacks_seats ||
-        !build_tape(p, spec) || !build_chunks(p, spec) || !copy_given_names(p, spec)) {
+        !build_tape(p, spec) || !build_chunks(p, spec) || !copy_given_names(p, spec) ||
+        (p->rules.holds_weights && !arrays_build(p, spec))) {
         part_unref(p);
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     }
@@ -198,7 +205,7 @@ static enum code compare_node(const struct node *n, const struct node_spec *s, s
                          "%s: node %zu: the number of expected contributions is %" PRIu32
                          ", not %" PRIu32,
                          exists, i, n->expected, s->expected);
-    if (n->rows != s->rows)
+    if ((n->rows > 0) != (s->rows > 0))
         return error_set(error, CODE_ALREADY_EXISTS,
                          "%s: node %zu: rows is %" PRIu32 ", not %" PRIu32, exists, i, n->rows,
                          s->rows);
@@ -230,10 +237,13 @@ static uint64_t model_nodes(struct spread spread, size_t n_nodes)
     return spread.servers > 0 ? spread.model_nodes : n_nodes;
 }
 
-enum code part_compare(const struct part *part, const struct part_spec *spec, struct error *error)
+static enum code compare_spec(const struct part *part, const struct part_spec *spec,
+                              struct error *error)
 {
     const struct part_rules *is = &part->rules;
-    const struct part_rules asked = effective_rules(spec);
+    struct part_rules asked = effective_rules(spec);
+    if (is->holds_weights && is->quorum == 1 && asked.quorum == 1)
+        asked.world_size = is->world_size;
     if (is->holds_weights != asked.holds_weights)
         return error_set(error, CODE_ALREADY_EXISTS,
                          is->holds_weights
@@ -284,6 +294,21 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
     return compare_chunks(part, spec, error);
 }
 
+enum code part_compare(const struct part *part, const struct part_spec *spec, struct error *error)
+{
+    const enum code code = compare_spec(part, spec, error);
+    if (!part->rules.holds_weights || !spec->rules.holds_weights)
+        return code;
+    if (code == CODE_OK && optimizers_compare(part, spec, error) == CODE_OK)
+        return CODE_OK;
+    const struct error difference = *error;
+    return error_set(
+        error, CODE_ALREADY_EXISTS,
+        "%s. To keep the model, run `gradfoldctl export`, and start a new job from the "
+        "file: see `gradfoldctl import --help`",
+        difference.message);
+}
+
 enum code part_check_client(const struct part *part, const struct event *event, struct error *error)
 {
     if (!part_is_share(part) || event->knows_spread)
@@ -322,6 +347,10 @@ void part_unref(struct part *part)
         return;
     must(list_empty(&part->rounds) && part->sums_bytes == 0 && part->staged_bytes == 0);
     list_remove(&part->queued);
+    id_tables_free(part);
+    free(part->held);
+    free(part->closing_pin);
+    free(part->growth);
     free((void *)(uintptr_t)part->tape.nodes);
     free(part->last_pushes.of_workers);
     free(part->seats);
@@ -339,11 +368,19 @@ void part_unref(struct part *part)
     free(part);
 }
 
+enum optimizer_kind part_optimizer_kind(const struct part *part, size_t node)
+{
+    return part_has_optimizers(part) ? part->held[node].optimizer.kind : OPTIMIZER_ADD;
+}
+
 struct fold_rule part_rule(const struct part *part, size_t node)
 {
     /* Workers of an elastic job divide these nodes by their weights themselves. */
     const struct node *own = &part->tape.nodes[node];
-    const bool is_always_mean = part_takes_partial_sums(part) && own->auxiliary && !own->is_loss;
+    const bool is_weighed = part_takes_partial_sums(part) && own->auxiliary && !own->is_loss;
+    const enum optimizer_kind kind = part_optimizer_kind(part, node);
+    const bool is_always_mean = is_weighed || kind == OPTIMIZER_REPLACE ||
+                                (optimizer_takes_gradients(kind) && part->rules.sums_by_default);
     return (struct fold_rule){.dtype = own->dtype,
                               .rounding = (enum rounding)own->rounding,
                               .accumulation = part->rules.accumulation,

@@ -8,6 +8,7 @@
 
 #include "base/checked.h"
 #include "base/shape.h"
+#include "core/rounds/optimizer_check.h"
 
 size_t name_span(const char *name)
 {
@@ -339,6 +340,8 @@ enum code part_check(const struct part_spec *spec, struct error *error)
         code = check_node(spec, i, error);
     if (code == CODE_OK)
         code = (spec->rules.holds_weights ? check_weights : check_no_weights)(spec, error);
+    if (code == CODE_OK)
+        code = optimizers_check(spec, error);
     if (code == CODE_OK)
         code = check_names_unique(spec, error);
     if (code == CODE_OK)

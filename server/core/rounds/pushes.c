@@ -85,6 +85,8 @@ void push_end(struct core *core, struct push *push)
     }
     sources_free(push->sources);
     free(push->scalars);
+    free(push->row_numbers);
+    free(push->rates);
     list_remove(&push->link);
     part_unref(push->part);
     free(push);

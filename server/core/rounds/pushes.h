@@ -69,8 +69,11 @@ struct push {
     struct pinned_sources *sources; /* where to copy the tensors from; NULL: they are the body */
     unsigned char *body;            /* the staging of the tensors */
     uint64_t body_bytes;
-    uint64_t own_bytes;          /* size of this structure, the terms and a small body */
-    uint64_t n_rows;             /* of tables, whose fold takes memory for each */
+    uint64_t own_bytes; /* size of this structure, the terms and a small body */
+    uint64_t n_rows;    /* of tables, whose fold takes memory for each */
+    /* With raw ids: for each term where its rows are in this array, and then those numbers. */
+    uint64_t *row_numbers;
+    double *rates;               /* one for each term; nullptr: those of the creation */
     bool granted;                /* the push has staging, which is included in part.staged_bytes */
     struct kept_scalar *scalars; /* scalars of the offer, until the push is added; NULL: none */
     uint32_t n_scalars;

@@ -45,7 +45,7 @@ enum code record_check_room(const struct core *core, const struct part *part, st
 
 uint64_t record_room_of_part(const struct part *part)
 {
-    uint64_t bytes = RECORD_OWN_BYTES + LIMIT_NAME;
+    uint64_t bytes = (1u + part_has_optimizers(part)) * RECORD_OWN_BYTES + LIMIT_NAME;
     for (size_t i = 0; i < part->tape.size; i++) {
         const struct node *node = &part->tape.nodes[i];
         bytes += RECORD_OWN_BYTES + strlen(node->name) + node->ndim * sizeof *node->shape;
@@ -65,6 +65,7 @@ void record_reservation(struct core *core, struct part *part)
     else
         record_add(core, part, &part->reservation_record,
                    (struct record){.kind = RECORD_RESERVATION, .reservation = part->reservation});
+    part->reservation_record.snapshot_bytes = part->slot_bytes;
     part->reservation_step = core->steps;
 }
 

@@ -115,7 +115,7 @@ struct results *results_new(struct core *core, struct part *part)
         if (list_entry(link, struct results, link)->segment->is_exposed)
             results_free(core, list_entry(link, struct results, link));
     if (list_empty(&part->spare))
-        return make_results(core, part, part->grads_bytes, results_are_shared(core, part));
+        return make_results(core, part, part->version_bytes, results_are_shared(core, part));
     struct results *r = list_entry(list_first(&part->spare), struct results, link);
     list_remove(&r->link);
     memset(r->nodes, 0, part->tape.size * sizeof *r->nodes);
@@ -127,15 +127,12 @@ struct results *results_new(struct core *core, struct part *part)
 /* New pages are zeros without being touched, unlike a block that the pool has kept. */
 struct results *results_new_zeros(struct core *core, struct part *part)
 {
-    struct results *r = make_results(core, part, part->grads_bytes, results_are_shared(core, part));
+    struct results *r =
+        make_results(core, part, part->version_bytes, results_are_shared(core, part));
     if (r == NULL || r->segment != NULL)
         return r;
-    if (r->bytes <= POOL_SMALL_BYTES) {
-        memset(r->data, 0, r->bytes);
-        return r;
-    }
     pool_free_block(r->data, r->bytes);
-    r->data = pool_new_block(r->bytes);
+    r->data = pool_new_zeros(r->bytes);
     if (r->data != NULL)
         return r;
     results_free(core, r);

@@ -7,7 +7,7 @@
 #include <string.h>
 
 #include "core/rounds/memory.h"
-#include "core/rounds/weights.h"
+#include "fold/rows.h"
 
 constexpr uint64_t CELL_BYTES = 64;
 constexpr uint64_t PAGE_CELLS = 64; /* the bits of page.saved */
@@ -30,7 +30,6 @@ struct page {
 
 struct saved_rows {
     pthread_mutex_t mutex;
-    const unsigned char *weights;
     uint64_t bytes;
     uint64_t read_pages; /* the reader is past so many pages */
     uint64_t table_cells, table_cells_max;
@@ -50,18 +49,11 @@ static uint64_t cells_under(uint64_t bytes)
     return (bytes + 2 * CELL_BYTES - 2) / CELL_BYTES; /* the bytes need not be aligned */
 }
 
-static uint64_t row_bytes(const struct node *table)
+static struct sizes sizes_of(struct saved_sizes image)
 {
-    return table_width(table) * dtype_size(table->dtype);
-}
-
-static struct sizes sizes_of(const struct tape *tape)
-{
-    uint64_t bytes = 0, all_table_cells = 0, dense_cells = 0;
-    for (const struct node *n = tape->nodes; n < tape->nodes + tape->size; n++) {
-        bytes = n->offset + n->bytes;
-        *(n->rows > 0 ? &all_table_cells : &dense_cells) += cells_under(n->bytes);
-    }
+    const uint64_t bytes = image.bytes, ends = 2 * image.n_arrays;
+    const uint64_t dense_cells = image.dense_bytes / CELL_BYTES + ends;
+    const uint64_t all_table_cells = (bytes - image.dense_bytes) / CELL_BYTES + ends;
     const uint64_t table_cells = least(all_table_cells, bytes / TABLE_SHARE / sizeof(struct cell));
     return (struct sizes){.bytes = bytes,
                           .pages = bytes / PAGE_BYTES + 1,
@@ -70,21 +62,20 @@ static struct sizes sizes_of(const struct tape *tape)
                           .cells = 1 + table_cells + dense_cells};
 }
 
-uint64_t saved_rows_bytes(const struct tape *tape)
+uint64_t saved_rows_bytes(struct saved_sizes image)
 {
-    const struct sizes sizes = sizes_of(tape);
+    const struct sizes sizes = sizes_of(image);
     return sizes.pages * sizeof(struct page) + sizes.cells * sizeof(struct cell);
 }
 
-struct saved_rows *saved_rows_new(const struct tape *tape, const unsigned char *weights)
+struct saved_rows *saved_rows_new(struct saved_sizes image)
 {
-    const struct sizes sizes = sizes_of(tape);
+    const struct sizes sizes = sizes_of(image);
     struct saved_rows *saved =
-        sizes.cells > UINT32_MAX ? nullptr : calloc(1, sizeof *saved + saved_rows_bytes(tape));
+        sizes.cells > UINT32_MAX ? nullptr : calloc(1, sizeof *saved + saved_rows_bytes(image));
     if (saved == nullptr)
         return nullptr;
     pthread_mutex_init(&saved->mutex, nullptr);
-    saved->weights = weights;
     saved->bytes = sizes.bytes;
     saved->all_table_cells = sizes.all_table_cells;
     saved->table_cells_max = sizes.table_cells;
@@ -99,11 +90,23 @@ void saved_rows_free(struct saved_rows *saved)
     free(saved);
 }
 
+void saved_rows_lock(struct saved_rows *saved)
+{
+    if (saved != nullptr)
+        pthread_mutex_lock(&saved->mutex);
+}
+
+void saved_rows_unlock(struct saved_rows *saved)
+{
+    if (saved != nullptr)
+        pthread_mutex_unlock(&saved->mutex);
+}
+
 /* -- Saving -- */
 
-uint64_t saved_rows_cost(const struct node *table, uint64_t n)
+uint64_t saved_rows_cost(uint64_t row_bytes, uint64_t n)
 {
-    return row_bytes(table) == 0 ? 0 : n * cells_under(row_bytes(table));
+    return row_bytes == 0 ? 0 : n * cells_under(row_bytes);
 }
 
 bool saved_rows_fit(struct saved_rows *saved, uint64_t cost)
@@ -117,7 +120,8 @@ bool saved_rows_fit(struct saved_rows *saved, uint64_t cost)
     return fits;
 }
 
-static void save_cell(struct saved_rows *saved, uint64_t number, bool is_of_table)
+static void save_cell(struct saved_rows *saved, const struct image_span *span, uint64_t number,
+                      bool is_of_table)
 {
     struct page *page = &saved->pages[number / PAGE_CELLS];
     const uint16_t index = number % PAGE_CELLS;
@@ -129,62 +133,68 @@ static void save_cell(struct saved_rows *saved, uint64_t number, bool is_of_tabl
     cell->next = page->first;
     cell->index = index;
     cell->is_of_table = is_of_table;
-    const uint64_t offset = number * CELL_BYTES;
-    memcpy(cell->data, saved->weights + offset, least(CELL_BYTES, saved->bytes - offset));
+    const uint64_t offset = number * CELL_BYTES - span->offset;
+    memcpy(cell->data, *span->data + offset, least(CELL_BYTES, span->bytes - offset));
     page->first = at;
     page->saved |= UINT64_C(1) << index;
     saved->table_cells += is_of_table;
 }
 
-static void save_range(struct saved_rows *saved, uint64_t offset, uint64_t bytes, bool is_of_table)
+/* `at` is in the span. */
+static void save_range(struct saved_rows *saved, const struct image_span *span, uint64_t at,
+                       uint64_t bytes, bool is_of_table)
 {
+    const uint64_t offset = span->offset + at;
     const uint64_t first = most(offset / CELL_BYTES, saved->read_pages * PAGE_CELLS);
     for (uint64_t number = first; bytes > 0 && number * CELL_BYTES < offset + bytes; number++)
-        save_cell(saved, number, is_of_table);
+        save_cell(saved, span, number, is_of_table);
 }
 
-static uint64_t row_offset(const struct node *table, uint64_t bytes, const unsigned char *ids,
-                           uint64_t i)
+static uint64_t row_offset(const struct changed_rows *rows, uint64_t i)
 {
-    uint64_t id;
-    memcpy(&id, ids + i * sizeof id, sizeof id);
-    return table->offset + id * bytes;
+    return rows->offset + id_at(rows->numbers, i) * rows->row_bytes;
 }
 
-void saved_rows_keep(struct saved_rows *saved, const struct node *table, const unsigned char *ids,
-                     uint64_t n)
+void saved_rows_keep(struct saved_rows *saved, const struct image_span *span,
+                     const struct changed_rows *rows)
 {
-    const uint64_t bytes = row_bytes(table);
     pthread_mutex_lock(&saved->mutex);
-    for (uint64_t i = 0; i < n; i++) {
-        const uint64_t ahead = row_offset(table, bytes, ids, least(i + AHEAD_ROWS, n - 1));
-        __builtin_prefetch(&saved->pages[ahead / PAGE_BYTES]);
-        __builtin_prefetch(saved->weights + ahead);
-        save_range(saved, row_offset(table, bytes, ids, i), bytes, true);
+    for (uint64_t i = 0; i < rows->n; i++) {
+        const uint64_t ahead = row_offset(rows, least(i + AHEAD_ROWS, rows->n - 1));
+        if (ahead < span->bytes) {
+            __builtin_prefetch(&saved->pages[(span->offset + ahead) / PAGE_BYTES]);
+            __builtin_prefetch(*span->data + ahead);
+        }
+        if (row_offset(rows, i) < span->bytes)
+            save_range(saved, span, row_offset(rows, i), rows->row_bytes, true);
     }
     pthread_mutex_unlock(&saved->mutex);
 }
 
-void saved_rows_keep_dense(struct saved_rows *saved, uint64_t offset, uint64_t bytes)
+void saved_rows_keep_dense(struct saved_rows *saved, const struct image_span *span, uint64_t offset,
+                           uint64_t bytes)
 {
     pthread_mutex_lock(&saved->mutex);
-    save_range(saved, offset, bytes, false);
+    save_range(saved, span, offset, bytes, false);
     pthread_mutex_unlock(&saved->mutex);
 }
 
 /* -- Reading -- */
 
-/* A range of the weights, and where its copy goes. */
+/* A range of the image, and where its copy goes. */
 struct request {
+    const struct image_span *span;
     uint64_t begin, end;
     unsigned char *to;
 };
 
-/* `from` has the version's bytes from `offset` on. */
+/* Copies what the request has of the range from `begin` to `end`. `from` has the version's bytes from
+ * `offset` on. */
 static void copy_overlap(const struct request *request, const unsigned char *from, uint64_t offset,
-                         uint64_t bytes)
+                         uint64_t begin, uint64_t end)
 {
-    const uint64_t begin = most(offset, request->begin), end = least(offset + bytes, request->end);
+    begin = most(begin, request->begin);
+    end = least(end, request->end);
     if (begin < end)
         memcpy(request->to + (begin - request->begin), from + (begin - offset), end - begin);
 }
@@ -193,18 +203,19 @@ static void read_page(const struct saved_rows *saved, uint64_t number,
                       const struct request *request)
 {
     const struct page *page = &saved->pages[number];
+    const struct image_span *span = request->span;
     const uint64_t offset = number * PAGE_BYTES;
     uint64_t unsaved = offset; /* where a run of unsaved cells begins */
     for (uint64_t bits = page->saved; bits != 0; bits &= bits - 1) {
         const uint64_t cell = offset + (uint64_t)__builtin_ctzll(bits) * CELL_BYTES;
-        copy_overlap(request, saved->weights + unsaved, unsaved, cell - unsaved);
+        copy_overlap(request, *span->data, span->offset, unsaved, cell);
         unsaved = cell + CELL_BYTES;
     }
-    if (unsaved < saved->bytes)
-        copy_overlap(request, saved->weights + unsaved, unsaved, offset + PAGE_BYTES - unsaved);
-    for (uint32_t at = page->first; at != 0; at = saved->cells[at].next)
-        copy_overlap(request, saved->cells[at].data, offset + saved->cells[at].index * CELL_BYTES,
-                     CELL_BYTES);
+    copy_overlap(request, *span->data, span->offset, unsaved, offset + PAGE_BYTES);
+    for (uint32_t at = page->first; at != 0; at = saved->cells[at].next) {
+        const uint64_t cell = offset + saved->cells[at].index * CELL_BYTES;
+        copy_overlap(request, saved->cells[at].data, cell, cell, cell + CELL_BYTES);
+    }
 }
 
 static void pass_page(struct saved_rows *saved)
@@ -220,9 +231,10 @@ static void pass_page(struct saved_rows *saved)
     }
 }
 
-void saved_rows_read(struct saved_rows *saved, uint64_t offset, uint64_t bytes, unsigned char *to)
+void saved_rows_read(struct saved_rows *saved, const struct image_span *span, uint64_t offset,
+                     uint64_t bytes, unsigned char *to)
 {
-    const struct request request = {offset, offset + bytes, to};
+    const struct request request = {span, offset, offset + bytes, to};
     pthread_mutex_lock(&saved->mutex);
     for (uint64_t number = offset / PAGE_BYTES; number * PAGE_BYTES < request.end; number++)
         read_page(saved, number, &request);

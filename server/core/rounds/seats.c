@@ -22,6 +22,20 @@ void seat_detach(struct seat *seat)
     seat->part->n_repeated -= seat->n_repeated;
 }
 
+struct seat *seats_move(struct part *part, struct seat *to)
+{
+    struct seat *old = part->seats;
+    for (uint32_t w = 0; w < part->rules.world_size; w++) {
+        to[w] = old[w];
+        if (old[w].peer == nullptr)
+            continue;
+        list_append(&old[w].link, &to[w].link); /* in front of the old seat */
+        list_remove(&old[w].link);
+    }
+    part->seats = to;
+    return old;
+}
+
 static void seat_end_absence(struct seat *seat)
 {
     if (seat->state == SEAT_ABSENT)

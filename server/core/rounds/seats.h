@@ -110,6 +110,9 @@ void seats_forget_absences(struct part *part);
 /* The connection of the seat counts as lost. */
 void seat_detach(struct seat *seat);
 
+/* The part takes these unused seats, which are at least as many. Returns its old ones. */
+struct seat *seats_move(struct part *part, struct seat *to);
+
 void seats_note_goodbye(struct peer *peer);
 void seats_forget_peer(struct peer *peer);
 void seats_forget_part(struct part *part);

@@ -11,6 +11,8 @@ constexpr uint64_t LARGE_LIMIT_BYTES = 1 << 30;
 /* A store keeps its records in memory. They may take this share of LOGGED_MODELS_MAX models. */
 constexpr uint64_t RECORD_SHARE = 64;
 constexpr uint64_t ROUND_RECORD_BYTES = 1024; /* of a push without terms, and of its round */
+constexpr uint64_t SLOT_SPARE_SHARE = 16;     /* with the next one: so that slots seldom grow */
+constexpr uint64_t SLOT_SPARE_BYTES = 1 << 20;
 constexpr uint64_t RETRY_SNAPSHOT_MS = 1000;
 constexpr uint64_t LOG_ROOM_BYTES = 4 << 20; /* for a store's log to grow, and to be compacted */
 
@@ -55,7 +57,7 @@ enum code snapshots_admit(const struct core *core, const struct part *part, stru
 {
     if (!has_snapshots(core, part))
         return CODE_OK;
-    const uint64_t needed = 2 * part->grads_bytes + quorum_bytes(part);
+    const uint64_t needed = 2 * part->model_bytes + quorum_bytes(part);
     const uint64_t room = unpromised_room(core);
     if (needed <= room)
         return CODE_OK;
@@ -67,15 +69,33 @@ enum code snapshots_admit(const struct core *core, const struct part *part, stru
                      needed, (needed + (1 << 20) - 1) >> 20, room);
 }
 
+enum code snapshots_admit_growth(struct core *core, struct part *part, struct error *error)
+{
+    if (!has_snapshots(core, part) || part->model_bytes <= part->slot_bytes)
+        return CODE_OK;
+    const uint64_t room = unpromised_room(core);
+    const uint64_t needed = 2 * (part->model_bytes - part->slot_bytes);
+    if (needed > room)
+        return error_set(
+            error, needed - room <= part->logged_bytes ? CODE_UNAVAILABLE : CODE_RESOURCE_EXHAUSTED,
+            "the job needs another %" PRIu64 " bytes of disk, and %" PRIu64
+            " are free in the server's state directory (--state-dir)",
+            needed, room);
+    const uint64_t spare = part->model_bytes / SLOT_SPARE_SHARE + SLOT_SPARE_BYTES;
+    part->slot_bytes = part->model_bytes + least(spare, (room - needed) / 4);
+    record_reservation(core, part);
+    return CODE_OK;
+}
+
 uint64_t snapshots_log_bytes(const struct part *part)
 {
     const bool has_log = part->rules.holds_weights && part->rules.durability == DURABILITY_SERVER;
-    return has_log ? part->grads_bytes / RECORD_SHARE * LOGGED_MODELS_MAX : 0;
+    return has_log ? part->model_bytes / RECORD_SHARE * LOGGED_MODELS_MAX : 0;
 }
 
 static uint64_t limit_of(const struct core *core, const struct part *part)
 {
-    const uint64_t bytes = part->grads_bytes;
+    const uint64_t bytes = part->model_bytes;
     return most(least(LOGGED_MODELS_MAX * bytes, most(bytes, LARGE_LIMIT_BYTES)),
                 core->config.logged_bytes_min);
 }
@@ -83,7 +103,7 @@ static uint64_t limit_of(const struct core *core, const struct part *part)
 static uint64_t bound_of(const struct core *core, const struct part *part)
 {
     const uint64_t limit = limit_of(core, part);
-    return limit + most(part->grads_bytes, limit / LOGGED_MODELS_MAX) / 2;
+    return limit + most(part->model_bytes, limit / LOGGED_MODELS_MAX) / 2;
 }
 
 /* The bytes of the pushes, or what their records count as, if that is more. */
@@ -92,7 +112,7 @@ static uint64_t cost_of(const struct core *core, const struct round *round)
     const uint64_t records =
         most(round->pushes, 1) * ROUND_RECORD_BYTES + round->terms * RECORD_TERM_BYTES;
     const uint64_t factor = RECORD_SHARE / LOGGED_MODELS_MAX * limit_of(core, round->part) /
-                            most(round->part->grads_bytes, 1);
+                            most(round->part->model_bytes, 1);
     return most(round->bytes, least(factor, RECORD_SHARE) * records);
 }
 
@@ -107,7 +127,7 @@ bool snapshot_holds_up(const struct core *core, const struct round *round)
     const uint64_t replaced = part->snapshot->replaced_bytes;
     const uint64_t room = left_of(bound_of(core, part), replaced);
     return part->logged_bytes - replaced + cost_of(core, round) >
-               grown_allowance(room, pin->read, part->grads_bytes) ||
+               grown_allowance(room, pin->read, pin->bytes) ||
            !pin_has_room(pin, round);
 }
 
@@ -143,15 +163,15 @@ static void begin(struct core *core, struct update *update, const struct round *
     snapshot->copy = (struct sums_copy){.action = {.kind = ACTION_STORE, .copy = &snapshot->copy},
                                         .pin = pin,
                                         .snapshot_of = part->id,
-                                        .bytes = part->grads_bytes,
-                                        .ready = part->grads_bytes};
+                                        .bytes = pin->bytes,
+                                        .ready = pin->bytes};
     core->stats.folds_running++;
     list_append(&update->actions, &snapshot->copy.action.link);
 }
 
 static bool can_begin(const struct core *core, const struct part *part)
 {
-    return is_recorded(core, part) && part->weights != nullptr && part->grads_bytes > 0 &&
+    return is_recorded(core, part) && part->weights != nullptr && part->model_bytes > 0 &&
            part->logged_bytes > 0 && part->pins[PIN_OF_SNAPSHOT] == nullptr && !core->stopping &&
            !part->is_damaged;
 }
@@ -188,7 +208,7 @@ static void add_record(struct core *core, struct part *part, uint64_t version)
     record_add(core, part, &snapshot->record,
                (struct record){.kind = RECORD_SNAPSHOT,
                                .round = version,
-                               .sums = {.bytes = part->grads_bytes,
+                               .sums = {.bytes = snapshot->copy.bytes,
                                         .nodes = snapshot->nodes,
                                         .n_nodes = part->tape.size,
                                         .is_snapshot = true,

@@ -1,6 +1,6 @@
 /* When a store gets a snapshot of held weights, which replaces the pushes before it.
  *
- * With S bytes of weights, the *limit* is 4 S, but at most the larger of S and 1 GiB.
+ * With S bytes of weights and their optimizer's state, the *limit* is 4 S, but at most the larger of S and 1 GiB.
  * 1. A snapshot begins when the pushes since the last one exceed the limit, or when the store is
  *    short of space. It reads a pin, and the rounds go on. Its record follows theirs.
  * 2. The stored pushes of closed rounds never exceed the limit by more than S / 2. So rounds wait
@@ -18,6 +18,11 @@
  * its log and a round of each other part with weights. */
 MUST_USE enum code snapshots_admit(const struct core *core, const struct part *part,
                                    struct error *error);
+
+/* Gives the store's snapshots room for part.model_bytes. CODE_UNAVAILABLE: it will have that room
+ * when a snapshot has replaced the pushes. */
+MUST_USE enum code snapshots_admit_growth(struct core *core, struct part *part,
+                                          struct error *error);
 
 /* The most bytes that the records of the pushes between two snapshots take in memory. */
 uint64_t snapshots_log_bytes(const struct part *part);

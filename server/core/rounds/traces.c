@@ -29,6 +29,17 @@ struct traces *traces_new(const struct part *part)
                   sizeof(struct traces) + part_traced_workers(part) * sizeof(struct worker_trace));
 }
 
+bool traces_widen(struct traces **traces, const struct part *larger)
+{
+    struct traces *wider = traces_new(larger);
+    if (wider == nullptr)
+        return false;
+    memcpy(wider, *traces, sizeof *wider + (*traces)->n_workers * sizeof *wider->workers);
+    free(*traces);
+    *traces = wider;
+    return true;
+}
+
 void traces_free(struct traces *traces)
 {
     for (uint32_t i = 0; traces != NULL && i < traces->n_workers; i++)

@@ -10,6 +10,9 @@ uint64_t traces_bytes(const struct part *part);
 struct traces *traces_new(const struct part *part); /* NULL: no memory */
 void traces_free(struct traces *traces);            /* NULL is allowed */
 
+/* Makes room for the workers of a larger part. False: no memory, and nothing has changed. */
+MUST_USE bool traces_widen(struct traces **traces, const struct part *larger);
+
 /* Returns the place of the worker in traces.workers, or TRACED_WORKERS if it has none. */
 uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t worker);
 

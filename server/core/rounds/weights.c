@@ -11,6 +11,18 @@
 
 /* -- Tables -- */
 
+struct table table_in(const struct results *weights, uint32_t id)
+{
+    const struct node *node = &weights->part->tape.nodes[id];
+    return (struct table){.data = array_data(weights, id, ARRAY_WEIGHTS),
+                          .dtype = node->dtype,
+                          .width = node->width,
+                          .states = {array_data(weights, id, ARRAY_FIRST_STATE),
+                                     array_data(weights, id, ARRAY_SECOND_STATE)},
+                          .state_width =
+                              weights->part->held[id].optimizer.rowwise ? 1 : node->width};
+}
+
 static bool is_pair_of_rows(const struct node *node, const struct contribution *c, size_t left)
 {
     const bool has_ids = left >= 2 && c[0].dtype == DTYPE_I64 && c[0].ndim == 1;
@@ -57,12 +69,12 @@ size_t tables_decide_list(const struct tape *tape, const struct contribution *li
     return i;
 }
 
-enum code table_check_ids(const struct tape *tape, uint32_t node, const unsigned char *ids,
+enum code table_check_ids(const struct part *part, uint32_t node, const unsigned char *ids,
                           uint64_t n, struct error *error)
 {
-    const struct node *table = &tape->nodes[node];
+    const struct node *table = &part->tape.nodes[node];
     int64_t bad;
-    if (!rows_find_bad_id(ids, n, table->shape[0], &bad))
+    if (part->held[node].table != nullptr || !rows_find_bad_id(ids, n, table->shape[0], &bad))
         return CODE_OK;
     return error_set(error, CODE_INVALID_ARGUMENT,
                      "node %" PRIu32 ": there is no row %" PRId64 ", because the table '%.80s' has "
@@ -72,15 +84,14 @@ enum code table_check_ids(const struct tape *tape, uint32_t node, const unsigned
 
 enum code tables_check_push(const struct round *round, const struct push *push, struct error *error)
 {
-    const struct tape *tape = &round->part->tape;
     if (!round->part->has_tables)
         return CODE_OK;
     if (round->bytes + push->body_bytes >= ROUND_BYTES_MAX)
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "the pushes of a round with tables must have less than 16 GiB in all");
     for (const struct term *t = push->terms; t < push->terms + push->n_terms; t++)
-        if (t->length > 0 &&
-            table_check_ids(tape, t->node, term_ids(t, push->body), t->length, error) != CODE_OK)
+        if (t->length > 0 && table_check_ids(round->part, t->node, term_ids(t, push->body),
+                                             t->length, error) != CODE_OK)
             return error->code;
     return CODE_OK;
 }

@@ -1,5 +1,5 @@
-/* A part that holds weights. Version N is version N - 1 plus the exact sum or mean of round N,
- * rounded once. The part's first round loads the initial weights (requests/initial_weights.c). Only
+/* A part that holds weights. Version N is version N - 1, updated with the exact sum or mean of round
+ * N: see fold/update.h. The part's first round loads the initial weights (requests/initial_weights.c). Only
  * the newest version exists.
  *
  * A fold changes the weights in place, unless a reply or a view still reads them. Then it writes the
@@ -12,6 +12,7 @@
  * and then n rows. It has one term, which points to the rows. */
 #pragma once
 
+#include "core/rounds/arrays.h"
 #include "core/rounds/pushes.h"
 #include "fold/rows.h"
 
@@ -29,22 +30,14 @@ static inline uint64_t weights_version(const struct part *part)
 
 /* -- Tables -- */
 
-static inline uint64_t table_width(const struct node *node)
-{
-    return node->shape[0] == 0 ? 0 : node->elements / node->shape[0];
-}
-
-static inline struct table table_in(const struct results *weights, const struct node *node)
-{
-    return (struct table){weights->data + node->offset, node->dtype, table_width(node)};
-}
+struct table table_in(const struct results *weights, uint32_t node);
 
 /* The elements of a term's tensor, which can be fewer than those of its node. */
 static inline uint64_t term_elements(const struct term *term, const struct node *node)
 {
     if (term->push->kind == PUSH_INITIAL)
         return term->length;
-    return node->rows > 0 ? term->length * table_width(node) : node->elements;
+    return node->rows > 0 ? term->length * node->width : node->elements;
 }
 
 /* The ids of a term of a table, in the body of its push. */
@@ -53,12 +46,21 @@ static inline const unsigned char *term_ids(const struct term *term, const unsig
     return body + term->offset - term->length * sizeof(int64_t);
 }
 
+/* The numbers of the rows of such a term, in the form of ids. */
+static inline const unsigned char *term_rows(const struct term *term)
+{
+    const struct push *push = term->push;
+    if (push->part->held[term->node].table == nullptr)
+        return term_ids(term, push->body);
+    return (const unsigned char *)(push->row_numbers + push->row_numbers[term - push->terms]);
+}
+
 /* Like grad_decide_list(), for a tape with tables. *n_ids: how many valid tensors are ids. */
 MUST_USE size_t tables_decide_list(const struct tape *tape, const struct contribution *list,
                                    size_t n, size_t *n_ids, struct error *error);
 
 /* Checks that n ids name rows of the table. */
-MUST_USE enum code table_check_ids(const struct tape *tape, uint32_t node, const unsigned char *ids,
+MUST_USE enum code table_check_ids(const struct part *part, uint32_t node, const unsigned char *ids,
                                    uint64_t n, struct error *error);
 
 /* Checks the ids in the complete body of a push to this round. */
