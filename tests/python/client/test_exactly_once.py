@@ -145,6 +145,20 @@ def test_a_different_push_after_a_failure_is_new_and_so_is_the_next(client, prox
     assert weight(client, job) == 12
 
 
+@pytest.mark.parametrize(
+    "first, second, is_duplicate",
+    [(1, 1, True), (1, 0, False), (1, None, False), ({"w": 1}, {"w": 0}, False)],
+)
+def test_a_push_with_another_rate_repeats_no_failed_one(
+    client, proxied, name, first, second, is_duplicate
+):
+    proxy, worker = proxied
+    job = worker.create_job(name, ONE, 2, quorum=1, initial={}, optimizer=gradfold.optim.SGD(1))
+    descent = {"w": -ONE["w"]}
+    push_without_answer(proxy, worker, client, job, tensors=descent, lr=first)
+    assert push(worker, job, descent, lr=second).duplicate == is_duplicate
+
+
 def test_a_push_before_the_program_has_the_error_does_not_end_the_retry(client, proxied, name):
     proxy, worker = proxied
     job = create(worker, name)

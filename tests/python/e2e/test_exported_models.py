@@ -17,7 +17,7 @@ import transformers  # noqa: E402
 import gradfold.transformers  # noqa: E402
 from gradfold.torch import Steps  # noqa: E402
 
-RECIPE = pasted("docs/backups.md", "safe_open", "python")
+RECIPE = pasted("docs/backups.md", "named_buffers", "python")
 ARGUMENTS = {"max_steps": 3, "per_device_train_batch_size": 4, "learning_rate": 0.01}
 ARGUMENTS |= {"report_to": [], "use_cpu": True, "disable_tqdm": True, "save_strategy": "no"}
 

@@ -280,6 +280,35 @@ static void an_older_server_gets_no_request_about_weights(void **state)
     assert_non_null(strstr(f->error.message, "too old to hold weights"));
 }
 
+static void an_older_server_gets_no_request_about_optimizers(void **state)
+{
+    struct fixture *f = *state;
+    const gf_optimizer sgd = gf_optimizer_defaults(GF_SGD);
+    const gf_node nodes[] = {{.dtype = GF_F32, .optimizer = &sgd},
+                             {.dtype = GF_F32, .capacity = 1},
+                             {.dtype = GF_F32, .init = &(gf_uniform){.high = 1}},
+                             {.dtype = GF_F32}};
+    for (size_t i = 0; i < 4; i++) {
+        const gf_job_args job = {.size = sizeof job,
+                                 .name = "job",
+                                 .nodes = &nodes[i],
+                                 .n_nodes = 1,
+                                 .world_size = 1,
+                                 .optimizer = i == 3 ? &sgd : NULL};
+        assert_int_equal(gf_job_create(f->client, &job, NULL, &f->error), GF_INVALID_ARGUMENT);
+        assert_non_null(strstr(f->error.message, "too old for optimizers"));
+    }
+    gf_push_args push = push_of(f, 1, 0);
+    push.rates = &(gf_rate){GF_JOB_OPTIMIZER, 0};
+    push.n_rates = 1;
+    assert_int_equal(gf_push(f->client, &push, NULL, &f->error), GF_INVALID_ARGUMENT);
+    assert_non_null(strstr(f->error.message, "too old for optimizers"));
+    const gf_pull_args pull = pull_of(f, 0);
+    f->buffer.node = GF_IDS_OF(0);
+    assert_int_equal(gf_pull(f->client, &pull, NULL, &f->error), GF_INVALID_ARGUMENT);
+    assert_non_null(strstr(f->error.message, "too old for optimizers"));
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -297,6 +326,7 @@ int main(void)
         TEST(a_newer_program_may_not_use_fields_that_the_library_lacks),
         TEST(a_push_beyond_the_servers_limit_is_not_sent),
         TEST(an_older_server_gets_no_request_about_weights),
+        TEST(an_older_server_gets_no_request_about_optimizers),
         TEST(a_buffer_of_another_size_or_dtype_is_left_alone),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
