@@ -23,7 +23,7 @@ const struct command_option import_options[] = {
      .max = UINT32_MAX,
      .help = "change the number of workers that a round needs"},
     {.name = "set",
-     .value = "NUMBER",
+     .value = "CHANGE",
      .kind = OPTION_TEXT,
      .help = "change a number of the job's optimizer, as in lr=0.01, or\n"
              "of a node's own, as in user:lr=0.01 or 'layers.*:eps=1e-6'.\n"

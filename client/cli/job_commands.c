@@ -198,11 +198,19 @@ static const char *reduction_text(const gf_job *job)
     return job->reduction == GF_MEAN ? "mean" : "sum";
 }
 
-static void print_optimizer_after(const char *before, const gf_optimizer *optimizer)
+/* Prints it as "SGD(lr=0.1, momentum=0.9)". */
+static void print_optimizer(const char *before, gf_optimizer optimizer)
 {
-    json_auto_t *settings = optimizer_json(optimizer);
-    fputs(before, stdout);
-    print_optimizer(stdout, settings);
+    printf("%s%s", before, optimizer_name((enum optimizer_kind)optimizer.kind));
+    if (!takes_gradients(&optimizer))
+        return;
+    printf("(lr=%.15g", optimizer.lr);
+    for (enum optimizer_number number = NUMBER_LR + 1; number < OPTIMIZER_NUMBERS; number++) {
+        const double value = *optimizer_number_in(&optimizer, number);
+        if (value != 0)
+            printf(", %s=%.15g", optimizer_number_name(number), value);
+    }
+    printf("%s%s)", optimizer.nesterov ? ", nesterov" : "", optimizer.rowwise ? ", rowwise" : "");
 }
 
 static void print_rules(const gf_job *job)
@@ -212,7 +220,7 @@ static void print_rules(const gf_job *job)
            job->accumulation == GF_IN_ORDER ? "in order of arrival" : "exact",
            job->non_finite == GF_PROPAGATE ? "accepts" : "refuses", kept_text(job).text);
     if (job->optimizer != nullptr) {
-        print_optimizer_after("the optimizer is ", job->optimizer);
+        print_optimizer("the optimizer is ", *job->optimizer);
         puts("");
     }
     if (job->spread)
@@ -254,7 +262,7 @@ static void print_node_settings(const gf_node *node, uint64_t stored_rows)
         printf("  %s of %s rows in use", text_count(stored_rows).text,
                text_count(node->capacity).text);
     if (node->optimizer != nullptr)
-        print_optimizer_after("  ", node->optimizer);
+        print_optimizer("  ", *node->optimizer);
     if (node->init != nullptr)
         printf("  Uniform(%.15g, %.15g, seed=%" PRIu64 ")", node->init->low, node->init->high,
                node->init->seed);
@@ -388,7 +396,7 @@ enum exit_status describe_command(const struct command_line *line)
             job->spread ? json_pack("{s:I}", "servers", (json_int_t)job->n_servers) : NULL;
         status = print_json(json_pack("{s:o, s:o*, s:o}", "spec", spec_json(job), "spread", spread,
                                       "rounds", rounds_json(job)),
-                            JSON_COMPACT);
+                            JSON_COMPACT | JSON_REAL_PRECISION(17));
     } else if (status == STATUS_DONE) {
         const bool is_elastic = has_checkpoint_part(client, job);
         if (is_elastic && job->n_nodes == 0)

@@ -23,7 +23,7 @@ double *optimizer_number_in(gf_optimizer *optimizer, enum optimizer_number numbe
     return numbers[number];
 }
 
-json_t *optimizer_json(const gf_optimizer *optimizer)
+static json_t *optimizer_json(const gf_optimizer *optimizer)
 {
     if (optimizer == nullptr)
         return nullptr;
@@ -39,24 +39,6 @@ json_t *optimizer_json(const gf_optimizer *optimizer)
     if (optimizer->rowwise)
         json_object_set_new(object, "rowwise", json_true());
     return object;
-}
-
-void print_optimizer(FILE *out, const json_t *optimizer)
-{
-    print_clean(out, "", member_text(optimizer, "kind"));
-    if (json_object_get(optimizer, "lr") == nullptr)
-        return;
-    fprintf(out, "(lr=%.15g", member_number(optimizer, "lr"));
-    for (enum optimizer_number number = NUMBER_LR + 1; number < OPTIMIZER_NUMBERS; number++) {
-        const char *name = optimizer_number_name(number);
-        if (member_number(optimizer, name) != 0)
-            fprintf(out, ", %s=%.15g", name, member_number(optimizer, name));
-    }
-    if (json_is_true(json_object_get(optimizer, "nesterov")))
-        fputs(", nesterov", out);
-    if (json_is_true(json_object_get(optimizer, "rowwise")))
-        fputs(", rowwise", out);
-    fputs(")", out);
 }
 
 /* The seed is a text, because many readers of JSON have no unsigned integers of 64 bits. */

@@ -14,12 +14,6 @@ json_t *job_settings_json(const gf_job *job);
 /* Does the job have an optimizer, raw ids or `init`, which releases up to 0.19 do not know? */
 bool job_has_optimizers(const gf_job *job);
 
-/* NULL without an optimizer. */
-json_t *optimizer_json(const gf_optimizer *optimizer);
-
-/* Prints what optimizer_json() has made, such as "SGD(lr=0.1, momentum=0.9)". */
-void print_optimizer(FILE *out, const json_t *optimizer);
-
 double *optimizer_number_in(gf_optimizer *optimizer, enum optimizer_number number);
 
 /* Sets the rules that a job with held weights can choose. Returns false if one is missing or wrong.

@@ -99,7 +99,8 @@ enum exit_status print_no_memory(void)
 
 enum exit_status print_json(json_t *value, size_t layout)
 {
-    const size_t flags = layout | JSON_ENSURE_ASCII | JSON_REAL_PRECISION(9);
+    const bool has_precision = (layout & JSON_REAL_PRECISION(31)) != 0;
+    const size_t flags = layout | JSON_ENSURE_ASCII | (has_precision ? 0 : JSON_REAL_PRECISION(9));
     const bool failed = value == NULL || json_dumpf(value, stdout, flags) != 0;
     json_decref(value);
     if (failed && !ferror(stdout)) /* print_finish() reports errors of the stream */

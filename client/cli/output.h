@@ -43,7 +43,7 @@ enum exit_status print_no_memory(void);
 /* -- Results, on standard output -- */
 
 /* Prints the JSON value and frees it. NULL: there was no memory for it. layout: JSON_COMPACT or
- * JSON_INDENT(). */
+ * JSON_INDENT(), and JSON_REAL_PRECISION() for other than 9 digits. */
 enum exit_status print_json(json_t *value, size_t layout);
 
 /* Prints a text that a worker has chosen, without characters that control the terminal. `before` is

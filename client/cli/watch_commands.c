@@ -172,6 +172,21 @@ static const char *job_label(const struct snapshot *snapshot, const json_t *job,
     return out;
 }
 
+/* Prints nothing for a job that only adds to nodes of a fixed size. */
+static void print_optimizers_and_rows(FILE *out, const json_t *job)
+{
+    const json_t *names = json_object_get(job, "optimizers");
+    const char *first = json_string_value(json_array_get(names, 0));
+    const bool only_adds =
+        json_array_size(names) == 1 && first != NULL && strcmp(first, "Add") == 0;
+    for (size_t i = 0; i < json_array_size(names) && !only_adds; i++)
+        print_clean(out, i == 0 ? ", with " : " and ", json_string_value(json_array_get(names, i)));
+    if (json_object_get(job, "stored_rows") != NULL)
+        fprintf(out, "; %s of %s rows in use",
+                text_count((uint64_t)member_integer(job, "stored_rows")).text,
+                text_count((uint64_t)member_integer(job, "capacity")).text);
+}
+
 static void print_held_weights(FILE *out, const json_t *job, const char *label)
 {
     const struct short_text size = text_bytes((uint64_t)member_integer(job, "weights_bytes"));
@@ -183,8 +198,10 @@ static void print_held_weights(FILE *out, const json_t *job, const char *label)
         fprintf(out, "%s: is loading %s of weights\n", label, size.text);
         return;
     }
-    fprintf(out, "%s: holds version %lld of its weights, %s\n", label,
-            member_integer(job, "version"), size.text);
+    fprintf(out, "%s: holds version %lld of its weights, %s", label, member_integer(job, "version"),
+            size.text);
+    print_optimizers_and_rows(out, job);
+    fputs("\n", out);
     if (json_object_get(job, "overflowed_node") != NULL)
         fprintf(out,
                 "%s: the weights of node %lld have OVERFLOWED, so pushes are refused. Pulls and "

@@ -66,7 +66,7 @@ class Optimizers(Case):
         self.client.create_job(job, NODES, 3, quorum=1, initial={}, optimizer=ADAMW)
         for step in steps:
             self.client.push(job, None, 0, None, gradients_of(step), final=True)
-            self.client.pull(job, nodes=["mean"])
+            self.client.pull(job)
 
     def export(self, job, *options):
         self.output("export", "--force", *options, job, job)
@@ -196,11 +196,11 @@ class Optimizers(Case):
     def test_an_import_changes_the_workers_and_the_quorum(self):
         model = {"w": np.ones(2, "f4")}
         for quorum, options, expected in [
-            (None, ["--world-size=8"], (8, None)),
-            (None, ["--world-size=2"], (2, None)),
-            (None, ["--quorum=1"], (4, 1)),
+            (0, ["--world-size=8"], (8, 0)),
+            (0, ["--world-size=2"], (2, 0)),
+            (0, ["--quorum=1"], (4, 1)),
             (1, ["--world-size=8"], (8, 1)),
-            (3, ["--world-size=2", "--quorum=2"], (2, None)),
+            (3, ["--world-size=2", "--quorum=2"], (2, 0)),
         ]:
             old, new = f"old-{next(numbers)}", f"new-{next(numbers)}"
             self.client.create_job(old, model, 4, quorum=quorum, initial=model)
@@ -297,13 +297,20 @@ class Optimizers(Case):
 
     def test_describe_and_status_show_the_optimizers_and_the_rows_in_use(self):
         self.train(self.job, range(9))
-        for command in "describe", "status":
-            said = self.output(command, self.job)
-            assert "AdamW(lr=0.0333333333333333, weight_decay=0.01, beta1=0.9, beta2=0.999" in said
-            assert "Adagrad(lr=0.5, eps=1e-10, rowwise)" in said
-            assert "SGD(lr=0.1, momentum=0.9, nesterov)" in said and "Replace" in said
-            assert "6 of 1,000 rows in use" in said
+        said = self.output("describe", self.job)
+        assert "mean of gradients" in said and "6 of 1,000 rows in use" in said
+        assert "AdamW(lr=0.0333333333333333, weight_decay=0.01, beta1=0.9, beta2=0.999" in said
+        assert "Adagrad(lr=0.5, eps=1e-10, rowwise)" in said
+        assert "SGD(lr=0.1, momentum=0.9, nesterov)" in said and "Replace" in said
+        said = self.output("status", self.job)
+        assert "with Add and Replace and SGD and Adagrad and AdamW" in said
+        assert f"18 of {1000 + 3 * 2**31:,} rows in use" in said
         spec = self.json("describe", self.job)["spec"]
         assert spec["optimizer"]["kind"] == "AdamW" and spec["optimizer"]["lr"] == 0.1 / 3
         assert (spec["nodes"][0]["stored_rows"], spec["nodes"][0]["capacity"]) == (6, 1000)
         assert spec["nodes"][0]["init"] == {"low": -0.1, "high": 1 / 3, "seed": str(2**64 - 1)}
+
+    def test_status_shows_a_job_with_the_largest_capacities(self):
+        tables = [Node(name, (None, 1), capacity=2**63 - 1) for name in "abc"]
+        self.client.create_job(self.job, tables, 1, initial={})
+        assert "; 0 of " in self.output("status", self.job)
