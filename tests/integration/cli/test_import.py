@@ -85,6 +85,12 @@ class Import(Case):
                     self.train(self.new, 12, **options | {"microbatches": 4})
                 self.assertEqual(bits(self.train(self.new, 12, **options)[0]), bits(expected))
 
+    def test_the_options_for_held_weights_are_refused(self):
+        self.export()
+        for option in "--world-size=2", "--quorum=1", "--set=lr=1":
+            said = self.error("import", option, self.new, "a.safetensors", status=USAGE)
+            assert "checkpoint of an elastic job" in said
+
     def test_a_round_trip_keeps_each_name_and_type(self):
         more = {
             "u16": np.array([1, 2], np.uint16),

@@ -15,7 +15,7 @@ from server import wait_until
 from tool import FAILED, FILE, INTERRUPTED, SECONDS, binary
 
 import gradfold
-from gradfold import Node
+from gradfold import Node, Rows, optim
 
 MIB = 1 << 20
 MODEL = {"w": np.arange(2 * MIB, dtype="f4")}
@@ -123,6 +123,25 @@ def test_an_export_begins_again_after_a_restart(server, client, proxy, file):
     finish(export)
     np.testing.assert_equal(values_in(file), {"w": 2 * MODEL["w"]})
     assert os.listdir(file.parent) == [file.name]
+
+
+def test_a_table_with_raw_ids_passes_a_restart_and_a_cut_connection(server, client, proxy, file):
+    """The second attempt of the export has more rows. The import skips the momentum's buffer."""
+    ids = np.arange(MIB // 4) * -3
+    rows = Rows(ids[::-1], MODEL["w"].reshape(-1, 8))
+    table = Node("t", (None, 8), optimizer=optim.SGD(1, 0.5))
+    client.create_job("job", [table, Node("w", (1,))], 1, initial={"t": rows})
+    export = begin_export(proxy, file)
+    client.push("job", 1, 0, 0, {"t": Rows([1], np.ones((1, 8), "f4"))}, final=True)
+    server.kill()
+    server.start()
+    proxy.release()
+    finish(export)
+    proxy.cut_after(3 * MIB)
+    finish(start(proxy, "import", "--set=t:momentum=0", "new", file))
+    imported = client.pull("new")["t"]
+    np.testing.assert_equal(imported.ids, np.append(rows.ids, 1))
+    np.testing.assert_equal(imported.values, np.vstack([rows.values, np.full(8, -1)]))
 
 
 def test_an_interrupted_export_leaves_only_the_old_file(client, proxy, file):
