@@ -256,6 +256,16 @@ def test_held_weights_take_initial_rows_and_ids_of_a_gpu(client, name):
         assert_same(into, expected)
 
 
+@on_gpu
+def test_all_stored_rows_come_back_on_the_gpu(client, name):
+    ids, values = torch.tensor([5, -3]), numbers(0, 2, 8)
+    initial = {"t": Rows(ids.to(DEVICE), values.to(DEVICE))}
+    job = client.create_job(name, [Node("t", (None, 8))], 1, initial=initial)
+    for pulled in client.pull(job), client.pull_async(job).wait():
+        assert pulled["t"].ids.tolist() == [-3, 5]
+        assert_same({"t": pulled["t"].values}, {"t": values.flip(0)})
+
+
 @pytest.mark.skipif(not gpus.IS_REAL, reason="the stand-in for CUDA has no sparse tensors")
 @on_gpu
 def test_a_sparse_gradient_of_a_gpu_changes_its_rows(client, name):
