@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Asynchronous SGD: the server holds the weights, and no worker waits for another.
+"""Asynchronous SGD: the server holds the weights and runs SGD, and no worker waits for another.
 
     gradfoldd &
     for w in 0 1 2; do client/examples/async_sgd.py --worker $w --workers 3 & done
 
-With a quorum of 1, each push makes a new version of the weights. The workers keep no state, so any
-of them, and the server, can be killed and started again. docs/weights.md explains the calls.
+With a quorum of 1, each gradient makes a new version of the weights. The workers keep no state, so
+any of them, and the server, can be killed and started again. docs/weights.md explains the calls.
 """
 
 import argparse
@@ -15,32 +15,34 @@ import digits
 import numpy as np
 
 import gradfold
+from gradfold import optim
 
 LEARNING_RATE = 0.3
 TRAINING, TEST = digits.load()
 
 
-def sgd_change(weights: digits.Weights, random: np.random.Generator) -> digits.Weights:
+def random_gradients(weights: digits.Weights, random: np.random.Generator) -> digits.Weights:
     images, labels = TRAINING
     batch = random.integers(len(labels), size=32)
-    gradients = digits.gradients(weights, images[batch], labels[batch])
-    return {name: -LEARNING_RATE * gradient for name, gradient in gradients.items()}
+    return digits.gradients(weights, images[batch], labels[batch])
 
 
 def train(client: gradfold.Client, options: argparse.Namespace) -> gradfold.PullResult:
-    first = digits.initial_weights()
+    first, sgd = digits.initial_weights(), optim.SGD(LEARNING_RATE)
     try:
-        job = client.create_job(options.job, first, options.workers, quorum=1, initial=first)
+        job = client.create_job(
+            options.job, first, options.workers, quorum=1, initial=first, optimizer=sgd
+        )
     except gradfold.AlreadyExists:
         digits.exit_if_finished(client.describe(options.job), options.steps)
         raise
     weights = client.pull(job)
     random = np.random.default_rng([options.worker, weights.round])
     while weights.round < options.steps:
-        change = sgd_change(weights.arrays, random)
+        gradients = random_gradients(weights.arrays, random)
         time.sleep(options.step_seconds)
         _, weights = client.push_pull(
-            job, round=None, worker=options.worker, sequence=None, tensors=change
+            job, round=None, worker=options.worker, sequence=None, tensors=gradients
         )
     client.end_job(options.job)  # the weights stay until `gradfoldctl delete`
     return weights
@@ -49,8 +51,8 @@ def train(client: gradfold.Client, options: argparse.Namespace) -> gradfold.Pull
 def train_in_one_process(steps: int) -> digits.Weights:
     weights, random = digits.initial_weights(), np.random.default_rng(0)
     for _ in range(steps):
-        for name, change in sgd_change(weights, random).items():
-            weights[name] += change
+        for name, gradient in random_gradients(weights, random).items():
+            weights[name] -= LEARNING_RATE * gradient
     return weights
 
 

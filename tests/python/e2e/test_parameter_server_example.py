@@ -10,7 +10,6 @@ import re
 import numpy as np
 import pytest
 from cluster import run_script
-from pages import pasted
 from server import SCALE, wait_until
 from test_examples import EXAMPLES, assert_same_trained_weights, digits, run_all, start
 
@@ -141,17 +140,18 @@ def test_other_jobs_cannot_take_the_memory_of_the_trained_model():
         assert client.pull("parameter-server.state", None).round == 3
 
 
-def test_the_commands_of_the_guide_train(tmp_path):
+def test_the_commands_of_the_docstring_train(tmp_path):
     (tmp_path / "client").symlink_to(f"{EXAMPLES}/..")
-    commands = pasted("docs/weights.md", "--optimizer")
+    source = (tmp_path / "client/examples/parameter_server.py").read_text("utf-8")
+    commands = "\n".join(re.findall(r"(?m)^    .*client/examples/.*", source))
     said = run_script(tmp_path, f"serve '{JOB}*'\ndisown\n{commands}\nwait")
     results = re.findall(r"test accuracy \S+ %, weights \w{16}", said)  # lines can join
-    assert len(results) + said.count("has finished already") == 4, said  # a worker may be late
+    assert len(results) + said.count("has finished already") == 5, said  # a worker may be late
     assert_same_trained_weights(results)
 
 
 @pytest.mark.parametrize("workers, quorum, models", [(8, 1, 24), (100, 10, 29)])
-def test_the_jobs_reserve_the_memory_that_the_guide_states(workers, quorum, models):
+def test_the_jobs_reserve_the_memory_that_the_docstring_states(workers, quorum, models):
     model = np.zeros(1_000_000, np.float32)
     with gradfold.testing.server() as server, gradfold.connect(server.address) as client:
         before = client.ping().memory_left

@@ -14,17 +14,19 @@ from test_examples import EXAMPLES, run_all, start, worker_command
 import gradfold
 
 
-def train_with_kills(tmp_path, script, workers, last_version, option, *options):
+def train_with_kills(tmp_path, script, workers, last_version, option, creator=()):
     """Returns the numbers that a worker prints at the end.
 
     The first workers would never end, so each kill hits the training. Their successors are as many
-    as a round needs, and end it."""
+    as a round needs, and end it.
+
+    creator: the options of a process that only creates the job, unless the workers do that."""
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(harness.checked_server(state_dir=tmp_path / "state"))
         address = server.address
         client = stack.enter_context(gradfold.connect(address))
 
-        def command(worker, last):
+        def command(worker, last, *options):
             place = script, address, "job", worker, workers
             return worker_command(*place, f"{option}={last}", *options)
 
@@ -37,6 +39,8 @@ def train_with_kills(tmp_path, script, workers, last_version, option, *options):
             wanted = version() + count
             wait_until(lambda: version() >= wanted, f"version {wanted}")
 
+        if creator:
+            run_all([command(0, last_version, *creator)])
         processes = [stack.enter_context(start(command(i, 10**9))) for i in range(workers)]
         for process in processes:
             stack.callback(process.kill)
@@ -54,10 +58,10 @@ def train_with_kills(tmp_path, script, workers, last_version, option, *options):
         job = client.describe("job")
         last = max(last_version, job.version + 10)
         said = "".join(run_all(command(worker, last) for worker in range(job.quorum)))
-        assert "continues job 'job' at version" in said
+        assert creator or "continues job 'job' at version" in said
         client.close()
         harness.restart(server)  # so that the server has surely noticed that all clients have left
-        rules = {"quorum": job.quorum, "reduction": job.reduction}
+        rules = {"quorum": job.quorum, "grace": job.grace, "optimizer": job.optimizer}
         with (
             gradfold.connect(address) as late,
             pytest.raises(gradfold.AlreadyExists, match="ended"),
@@ -73,8 +77,9 @@ def test_asynchronous_sgd_is_as_good_as_one_process(tmp_path):
     assert accuracy > max(90, alone - 4)
 
 
-def test_federated_averaging_is_as_good_as_one_process(tmp_path):
-    accuracy, alone = train_with_kills(tmp_path, "federated.py", 4, 40, "--rounds", "--quorum=2")
+def test_fedadam_is_as_good_as_one_process(tmp_path):
+    creator = "--create", "--quorum=2"
+    accuracy, alone = train_with_kills(tmp_path, "federated.py", 4, 40, "--rounds", creator)
     assert accuracy > max(90, alone - 4)
 
 
@@ -103,13 +108,14 @@ def test_the_programs_and_the_backup_of_the_guide(environment, tmp_path):
     [said] = run_all([["-c", pasted("docs/weights.md", "# held.py", "python")]])
     assert said == pasted("docs/weights.md", "version 2 [", "text")
     [said] = run_all([["-c", pasted("docs/tables.md", "# table.py", "python")]])
-    assert said == pasted("docs/tables.md", "[[2.0", "text")
+    assert said == pasted("docs/tables.md", "[[-0.5", "text")
     commands = pasted("docs/backups.md", "export --force held")
     said = subprocess.check_output(["bash", "-ec", commands], cwd=tmp_path, text=True)
     assert said == pasted("docs/backups.md", "held-again begins", "text")
 
 
 def test_two_visits_make_a_weighted_version(environment):
+    run_all([["-c", pasted("docs/federated.md", "# researcher.py", "python")]])
     [said] = run_all([["-c", pasted("docs/federated.md", "# visits.py", "python")]])
     assert said == pasted("docs/federated.md", "[2.]", "text")
 
