@@ -17,6 +17,7 @@ struct kept_record {
     size_t list_bytes;
     unsigned char *copy; /* of the body or the sums */
     uint64_t bytes;
+    double *rates;  /* of the push */
     char *settings; /* of the spec */
     char *witness;  /* of the checkpoint */
 };
@@ -59,6 +60,7 @@ static void forget(struct kept_record *k)
 {
     forget_contents(k);
     list_remove(&k->link);
+    free(k->rates);
     free(k->settings);
     free(k->witness);
     free(k);
@@ -125,6 +127,13 @@ static void close_round(struct record_store *store, uint64_t part, uint64_t clos
     }
 }
 
+static void keep_rates(struct kept_record *k)
+{
+    if (k->record.push.rates != nullptr)
+        k->record.push.rates = k->rates =
+            copy_of(k->record.push.rates, k->record.push.n_terms * sizeof *k->rates);
+}
+
 /* Inserts the record in front of a link. */
 static void keep_at(struct list *after, const struct record *record)
 {
@@ -159,6 +168,7 @@ static void keep_at(struct list *after, const struct record *record)
         keep_list(k, record->push.terms, record->push.n_terms * sizeof(struct term));
         k->bytes = record->push.n_terms == 0 ? 0 : record->push.key.digest.body_bytes;
         k->copy = copy_of(record->push.body, k->bytes);
+        keep_rates(k);
     } else if (record->kind == RECORD_SUMS && !record->sums.replace_pushes) {
         k->record.sums.fold_again = true;
     } else if (record->kind == RECORD_RESIDUALS ||
@@ -182,6 +192,8 @@ void record_store_copy(struct record_store *to, const struct record_store *from)
         struct kept_record *k = copy_of(original, sizeof *k);
         k->list = k->list != NULL ? copy_of(k->list, k->list_bytes) : NULL;
         k->copy = k->copy != NULL ? copy_of(k->copy, k->bytes) : NULL;
+        if (k->rates != nullptr)
+            keep_rates(k);
         list_init(&k->link);
         list_append(&to->kept, &k->link);
     }
@@ -216,6 +228,11 @@ static void forget_bodies(struct record_store *store, const struct record *sums,
         if (k->record.kind == RECORD_PUSH && k->record.part == sums->part &&
             (k->record.round == sums->round || (is_snapshot && k->record.round < sums->round)))
             forget_contents(k);
+        if (is_snapshot && k->record.kind == RECORD_SUMS && k->record.part == sums->part &&
+            k->record.round < sums->round) { /* only the newest snapshot has its bytes */
+            forget_contents(k);
+            k->record.sums = (typeof(k->record.sums)){.fold_again = true};
+        }
     }
 }
 
@@ -237,6 +254,16 @@ static void keep_snapshot(struct record_store *store, const struct record *snaps
     }
 }
 
+/* The larger spec takes the place of the RECORD_PART. */
+static void keep_growth(struct record_store *store, const struct record *grown)
+{
+    struct kept_record *old = find_part(store, grown->part);
+    struct record part = old->record;
+    part.spec = grown->spec;
+    keep_at(&old->link, &part);
+    forget(old);
+}
+
 void record_store_write(struct record_store *store, const struct list *records)
 {
     list_each (link, records) {
@@ -247,6 +274,10 @@ void record_store_write(struct record_store *store, const struct list *records)
         }
         if (record->kind == RECORD_SNAPSHOT) {
             keep_snapshot(store, record);
+            continue;
+        }
+        if (record->kind == RECORD_GROWN) {
+            keep_growth(store, record);
             continue;
         }
         if (record->kind == RECORD_RESERVATION)

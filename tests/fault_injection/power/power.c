@@ -7,6 +7,7 @@
  *      The final pushes of some jobs lie in shared memory, and are folded there. Some jobs
  *      push several micro-batches, so that sums replace their pushes on the disk. Some hold
  *      weights with a table, so that each pull shows whether all earlier rounds have survived.
+ *      A table with raw ids gets new rows in each round.
  *   2. All that threads do in gradfoldd happens here in random order: writing bodies and batches,
  *      folds, and steps of the core. Some of it happens in the middle of a sync.
  *   3. The disk loses power at a random operation, also while a new server reads it. Sometimes the
@@ -87,6 +88,7 @@ struct power_job {
     bool shares;
     bool carries;       /* so the store needs the sums of all rounds */
     bool holds_weights; /* node 0 is a table, and node 1 has initial weights */
+    bool has_raw_ids;
     bool must_load;
     enum plan plan;
     uint64_t reserved_bytes; /* the most of all answers that clients have heard */
@@ -159,9 +161,26 @@ static float sum_of(const struct power_job *job, uint64_t round, unsigned node, 
     return job->holds_weights ? sum_of(job, round - 1, node, element) + sum : sum;
 }
 
+/* Each round has added its own rows. */
+static bool rows_are_right(const struct power_job *job, const struct pull *pull)
+{
+    struct gradient g;
+    pull_gradient(pull, 0, &g);
+    for (uint64_t i = 0; i < g.node->elements; i++) {
+        const uint64_t round = 1 + i / job->elements[0], element = i % job->elements[0];
+        float is;
+        memcpy(&is, g.data + i * sizeof is, sizeof is);
+        if (is != sum_of(job, round, 0, element) - sum_of(job, round - 1, 0, element))
+            return false;
+    }
+    return g.node->shape[0] == pull->number * TABLE_ROWS;
+}
+
 static bool sums_are_right(const struct power_job *job, const struct pull *pull)
 {
-    for (unsigned node = 0; node < NODES; node++) {
+    if (job->has_raw_ids && !rows_are_right(job, pull))
+        return false;
+    for (unsigned node = job->has_raw_ids; node < NODES; node++) {
         struct gradient g;
         pull_gradient(pull, node, &g);
         if (g.contributions != (job->holds_weights ? 1 : job->n_workers * job->batches) ||
@@ -241,8 +260,10 @@ static void create_job(struct power_job *job, struct lane *lane)
                                       .ndim = 1,
                                       .requires_grad = true,
                                       .expected = job->carries ? job->n_workers * job->batches : 0};
-    const uint64_t table_shape[] = {TABLE_ROWS, job->elements[0] / TABLE_ROWS};
+    const uint64_t table_shape[] = {job->has_raw_ids ? 0 : TABLE_ROWS,
+                                    job->elements[0] / TABLE_ROWS};
     if (job->holds_weights) {
+        nodes[0].capacity = job->has_raw_ids ? 1 << 20 : 0;
         nodes[0].shape = table_shape;
         nodes[0].ndim = 2;
         nodes[0].rows = TABLE_ROWS;
@@ -316,7 +337,9 @@ static void write_word(const struct power_job *job, unsigned worker, unsigned no
                        unsigned char *to)
 {
     const uint64_t id_words = job->holds_weights && node == 0 ? 2 * TABLE_ROWS : 0;
-    const uint32_t half_id = i % 2 == 0 ? (uint32_t)i / 2 : 0;
+    const uint32_t half_id = i % 2 == 0         ? (uint32_t)i / 2
+                             : job->has_raw_ids ? (uint32_t)job->workers[worker].round
+                                                : 0;
     if (i < id_words) {
         memcpy(to, &half_id, sizeof half_id);
         return;
@@ -328,8 +351,13 @@ static void write_word(const struct power_job *job, unsigned worker, unsigned no
 
 static void pull_round(const struct power_job *job, struct lane *lane, uint64_t round)
 {
-    const struct pull_offer offer = {
-        .job = job->name, .has_round = true, .round = round, .wait_ms = 1000000};
+    static const uint64_t all[NODES] = {0, 1, 2};
+    const struct pull_offer offer = {.job = job->name,
+                                     .nodes = all,
+                                     .n_nodes = job->has_raw_ids ? NODES : 0,
+                                     .has_round = true,
+                                     .round = round,
+                                     .wait_ms = 1000000};
     ask(lane, (struct event){.kind = EVENT_PULL, .ask = &offer});
 }
 
@@ -408,6 +436,7 @@ static void begin_job(struct power_job *job)
     job->retain_rounds = 1 + (uint32_t)below(3);
     job->n_workers = 1 + (unsigned)below(WORKERS);
     job->holds_weights = below(3) == 0;
+    job->has_raw_ids = job->holds_weights && below(2) == 0;
     job->rounds += job->holds_weights;
     job->shares = below(2) == 0;
     job->carries = !job->holds_weights && below(3) == 0;
@@ -419,6 +448,8 @@ static void begin_job(struct power_job *job)
     job->reserved_bytes = 0;
     for (unsigned n = 0; n < NODES; n++) /* sums on the disk end with a block */
         job->elements[n] = lengths[is_tiny ? below(2) : stores_sums ? 3 + below(3) : below(6)];
+    if (job->has_raw_ids) /* a snapshot begins with 64 bytes for the number of rows */
+        job->elements[2] = 112;
     for (unsigned w = 0; w < WORKERS; w++) {
         job->workers[w].round = job->holds_weights;
         job->workers[w].pulled_before = false;
@@ -449,7 +480,8 @@ static void hear(struct power_job *job, struct power_worker *w, unsigned l)
         p.grown += job->reserved_bytes > 0;
         job->reserved_bytes = lane->reserved_bytes;
     }
-    if (code == CODE_RESOURCE_EXHAUSTED && job->created && job->plan != PLAN_TOO_SMALL)
+    if (code == CODE_RESOURCE_EXHAUSTED && job->created && job->plan != PLAN_TOO_SMALL &&
+        !job->has_raw_ids)
         fail("a job that was admitted lacks memory", &lane->error);
     if (code == CODE_UNAVAILABLE || code == CODE_RESOURCE_EXHAUSTED)
         return;           /* try again */
@@ -616,7 +648,7 @@ static bool start_server(void)
     must(disk_store_open(p.rig.store, &error) == CODE_OK);
     if (store_restore(p.rig.store, p.rig.core, time_ms, &summary, &error) == CODE_OK) {
         for (const struct power_job *job = p.jobs; job < p.jobs + JOBS; job++)
-            if (reserved_by(job) > 0 && reserved_by(job) < job->reserved_bytes)
+            if (!job->has_raw_ids && reserved_by(job) > 0 && reserved_by(job) < job->reserved_bytes)
                 fail("a job has lost some of its room", NULL);
         rig_step_once(&p.rig, (struct event){.kind = EVENT_TICK});
         return true;

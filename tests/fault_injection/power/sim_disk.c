@@ -230,6 +230,7 @@ int disk_sync(struct disk *d, enum disk_file file)
     for (size_t i = 0; i < n; i++)
         make_safe(f, &f->writes[i], SECTOR);
     f->n_writes -= n;
+    f->n_syncing = 0; /* this sync may have run in the middle of another one */
     if (n > 0)
         memmove(f->writes, f->writes + n, f->n_writes * sizeof *f->writes);
     return 0;
