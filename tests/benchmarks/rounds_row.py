@@ -63,6 +63,8 @@ class Row:
     tree: str = _choice("flat", "nested")
     dtype: str = _choice("float32", "float16", "float64", "int32", "int64")
     reduction: str = _choice("sum", "mean")
+    optimizer: str = _choice("add", "adagrad")
+    tables: int = 1
 
     @classmethod
     def parse(cls, text: str) -> Row:
@@ -95,7 +97,11 @@ class Row:
         if row.is_in_c and not (is_plain and len(set(shapes)) == 1):
             raise ValueError("workers in C make only paired sums of equal float32 tensors")
         if row.holds_weights and not (is_plain and (row.client, row.pushes) == ("numpy", 1)):
-            raise ValueError("held weights have only the settings workers, path and durability")
+            raise ValueError("held weights have none of the settings for the calls of sums")
+        if row.optimizer != "add" and not (row.holds_weights and row.step_rows):
+            raise ValueError("an optimizer needs a table")
+        if row.tables > 1 and row.optimizer == "add":
+            raise ValueError("several tables need an optimizer")
         return row
 
     def __str__(self) -> str:
@@ -119,7 +125,7 @@ class Row:
 
     def shapes(self) -> list[Shape]:
         if held := _HELD_WEIGHTS.fullmatch(self.model):
-            return [(int(held[2]), _HELD_WIDTH)]
+            return [(int(held[2]), _HELD_WIDTH if self.tables == 1 else _HELD_WIDTH // 2)] * self.tables
         if self.model in _MODELS:
             return _MODELS[self.model]
         match = _EQUAL_TENSORS.fullmatch(self.model)

@@ -39,6 +39,8 @@ class Server(NamedTuple):
 
 def _python_workers(row: Row) -> list[str]:
     script = "weights_worker.py" if row.holds_weights else "rounds_worker.py"
+    if row.optimizer == "adagrad":
+        script = "adagrad_worker.py"
     return [sys.executable, str(Path(__file__).with_name(script))]
 
 
@@ -142,6 +144,13 @@ class Gradfold(Variant):
             yield row, cost
 
 
+TUNED_ALLOCATOR = {  # makes PyTorch's RPC with Adagrad a quarter faster
+    "THP_MEM_ALLOC_ENABLE": "1",
+    "MALLOC_MMAP_THRESHOLD_": str(32 << 20),
+    "MALLOC_TRIM_THRESHOLD_": str(1 << 30),
+}
+
+
 @dataclasses.dataclass
 class PythonRival(Variant):
     """A system of rounds_worker.py. It runs in namespaces of its own, with loopback alone."""
@@ -152,9 +161,11 @@ class PythonRival(Variant):
     def task(self, row: Row) -> Row | None:
         if row.is_in_c or row.pushes > 1 or (row.holds_weights and self.system == "gloo"):
             return None
+        if row.optimizer != "add" and self.system != "rpc":
+            return None
         if row.holds_weights:
-            is_tcp = self.system == "rpc" and row.path != "local"
-            return Row(row.model, row.workers, path="tcp" if is_tcp else "local")
+            path = "tcp" if self.system == "rpc" and row.path != "local" else "local"
+            return dataclasses.replace(row, path=path, durability="server")
         return Row(row.model, row.workers, client=self.client, dtype=row.dtype)
 
     def measure(self, tasks: list[Row], seconds: float) -> Iterator[tuple[Row, Cost]]:
@@ -162,7 +173,7 @@ class PythonRival(Variant):
         command = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
         if os.geteuid() != 0:
             command.append("--map-root-user")
-        groups = itertools.groupby(tasks, lambda row: (row.workers, row.holds_weights, row.path))
+        groups = itertools.groupby(tasks, lambda row: (row.workers, _python_workers(row), row.path))
         for _, group in groups:
             rows = list(group)
             workers = [*_python_workers(rows[0]), self.system, str(seconds)]
@@ -176,6 +187,8 @@ class PythonRival(Variant):
                     "TP_SOCKET_IFNAME": "lo",
                     "no_proxy": "*",
                 }
+                if rows[0].optimizer != "add":
+                    variables |= TUNED_ALLOCATOR
                 reports = reports_of([*command, *workers, *map(str, rows)], variables)
             yield from zip(rows, [Cost(**report) for report in reports], strict=True)
 

@@ -7,6 +7,7 @@
 3. Worker 0 checks that some weights have grown by the number of their changes.
 """
 
+import functools
 import gc
 import threading
 import time
@@ -65,6 +66,12 @@ class AsynchronousRun(Run):
             ids = batches[number % len(batches)]
             push(ids, np.minimum(pull(ids), np.float32(1)))
 
+        return self.measure(worker, step, lambda steps: check_weights(self.row, pull, steps))
+
+    def measure(
+        self, worker: int, step: Callable[[int], None], check: Callable[[list[int]], None]
+    ) -> Report | None:
+        """check: gets the number of steps that each worker has made."""
         gc.collect()
         for number in range(WARM_UP_STEPS):
             step(number)
@@ -80,7 +87,7 @@ class AsynchronousRun(Run):
         self.barrier(worker)
         results = np.array([np.fromfile(f"{self._path}.{i}") for i in range(self.row.workers)])
         if worker == 0:
-            check_weights(self.row, pull, [WARM_UP_STEPS + int(n) for n in results[:, 0]])
+            check([WARM_UP_STEPS + int(n) for n in results[:, 0]])
         self.barrier(worker)
         steps, all_seconds = results.sum(axis=0)
         report = {"cpu_us": 1e6 * cpu_seconds / steps, "round_us": 1e6 * all_seconds / steps}
@@ -178,18 +185,19 @@ def run_ray(runs: list[AsynchronousRun]) -> None:
         ray.kill(server)
 
 
-_rpc_weights: list[Weights] = []  # of each row
+_rpc_servers: list[Any] = []  # of each row
 
 
-def pull_by_rpc(index: int, ids: Any) -> Any:
-    return _rpc_weights[index].pull(ids)
+def serve_by_rpc(index: int, method: str, *arguments: Any) -> Any:
+    return getattr(_rpc_servers[index], method)(*arguments)
 
 
-def push_by_rpc(index: int, ids: Any, values: Any) -> None:
-    _rpc_weights[index].push(ids, values)
-
-
-def run_rpc(runs: list[AsynchronousRun]) -> None:
+def run_by_rpc(
+    runs: list[AsynchronousRun],
+    new_server: Callable[[Row], Any],
+    train: Callable[[AsynchronousRun, int, Callable[..., Any]], Report | None],
+) -> None:
+    """train: gets a run, the worker, and a function that calls a method of the server by name."""
     from torch.distributed import rpc
 
     workers = runs[0].row.workers
@@ -197,27 +205,30 @@ def run_rpc(runs: list[AsynchronousRun]) -> None:
     if runs[0].row.path == "tcp":
         settings |= {"_transports": ["uv"], "_channels": ["basic"]}
 
-    def train(worker: int, index: int) -> Report | None:
-        def call(function: Callable[..., Any], *arrays: Array | None) -> Any:
-            return rpc.rpc_sync(str(workers), function, (index, *map(as_tensor, arrays)))
-
-        return runs[index].train(
-            worker,
-            lambda ids: call(pull_by_rpc, ids).numpy(),
-            lambda ids, values: call(push_by_rpc, ids, values),
-        )
+    def remote(*arguments: Any) -> Any:
+        return rpc.rpc_sync(str(workers), serve_by_rpc, arguments)
 
     def work(rank: int) -> None:
         if rank == workers:
-            _rpc_weights.extend(Weights(run.row) for run in runs)
+            _rpc_servers.extend(new_server(run.row) for run in runs)
         options = rpc.TensorPipeRpcBackendOptions(**settings)
         rpc.init_rpc(str(rank), rank=rank, world_size=workers + 1, rpc_backend_options=options)
-        if rank < workers:
-            for index in range(len(runs)):
-                print_report(train(rank, index))
+        for index, run in enumerate(runs if rank < workers else []):
+            print_report(train(run, rank, functools.partial(remote, index)))
         rpc.shutdown()
 
     run_processes(work, workers + 1)
+
+
+def run_rpc(runs: list[AsynchronousRun]) -> None:
+    def train(run: AsynchronousRun, worker: int, remote: Callable[..., Any]) -> Report | None:
+        return run.train(
+            worker,
+            lambda ids: remote("pull", as_tensor(ids)).numpy(),
+            lambda ids, values: remote("push", as_tensor(ids), as_tensor(values)),
+        )
+
+    run_by_rpc(runs, Weights, train)
 
 
 if __name__ == "__main__":
