@@ -456,6 +456,7 @@ INLINE uint32_t mix_word(uint32_t x)
 }
 
 #define REAL        float
+#define REAL_BITS   uint32_t
 #define REAL_MAX    FLT_MAX
 #define CONSTANTS   narrow
 #define ROOT        __builtin_sqrtf
@@ -463,6 +464,7 @@ INLINE uint32_t mix_word(uint32_t x)
 #include "fold/update.inc"
 
 #define REAL        double
+#define REAL_BITS   uint64_t
 #define REAL_MAX    DBL_MAX
 #define CONSTANTS   wide
 #define ROOT        __builtin_sqrt

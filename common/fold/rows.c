@@ -12,6 +12,7 @@
 
 enum {
     AHEAD_ROWS = 16, /* rows lie far apart, so they are fetched before they are needed */
+    LOADED_ROWS = 64,
     AHEAD_BYTES = 256,
     LINE_BYTES = 64
 };
@@ -53,9 +54,9 @@ static uint64_t row_bytes(const struct table *table)
 
 static void prefetch_row(const unsigned char *row, uint64_t bytes)
 {
-    const uint64_t end = bytes > AHEAD_BYTES - LINE_BYTES ? AHEAD_BYTES : bytes + LINE_BYTES - 1;
-    for (uint64_t at = 0; at < end; at += LINE_BYTES)
-        __builtin_prefetch(row + at);
+    const uintptr_t end = (uintptr_t)row + (bytes < AHEAD_BYTES ? bytes : AHEAD_BYTES);
+    for (uintptr_t line = (uintptr_t)row / LINE_BYTES * LINE_BYTES; line < end; line += LINE_BYTES)
+        __builtin_prefetch((const void *)line);
 }
 
 bool rows_find_bad_id(const unsigned char *ids, uint64_t n, uint64_t n_rows, int64_t *bad)
@@ -261,12 +262,25 @@ static bool fold_row(struct row_fold *fold, const struct row_sum *sum,
     return formula_apply(formula, fold->gradient, row);
 }
 
-static void prefetch_with_states(const struct table *table, uint64_t id)
+static void load_row(const volatile unsigned char *row, uint64_t bytes)
 {
-    const struct updated row = row_at(table, id);
-    prefetch_row(row.weights, row_bytes(table));
-    for (size_t k = 0; k < 2 && row.states[k] != nullptr; k++)
-        prefetch_row(row.states[k], table->state_width * element_bytes(table));
+    for (uint64_t at = 0; at < bytes && at < AHEAD_BYTES; at += LINE_BYTES)
+        (void)row[at];
+}
+
+/* Brings the next rows and their states to the cache. A CPU overlaps only those misses that follow
+ * each other closely, and it drops prefetches in such a burst. */
+static void load_rows(const struct row_fold *fold, const struct table *table, uint32_t first)
+{
+    const uint32_t left = fold->n_touches - first;
+    const struct touch *end = fold->touches + first + (left < LOADED_ROWS ? left : LOADED_ROWS);
+    const uint64_t bytes = row_bytes(table),
+                   state_bytes = table->state_width * element_bytes(table);
+    for (const struct touch *touch = fold->touches + first; touch < end; touch++)
+        load_row(table->data + touch->id * bytes, bytes);
+    for (size_t k = 0; k < 2 && table->states[k] != nullptr; k++)
+        for (const struct touch *touch = fold->touches + first; touch < end; touch++)
+            load_row(table->states[k] + touch->id * state_bytes, state_bytes);
 }
 
 bool row_fold_run(struct row_fold *fold, const struct fold_rule *rule, uint64_t weight,
@@ -281,8 +295,8 @@ bool row_fold_run(struct row_fold *fold, const struct fold_rule *rule, uint64_t 
         list_touches(fold, k, table->width);
     for (uint32_t i = 0; i < fold->n_touches; i++) {
         sum.first = &fold->touches[i];
-        if (i + AHEAD_ROWS < fold->n_touches && sum.first[AHEAD_ROWS].is_first)
-            prefetch_with_states(table, sum.first[AHEAD_ROWS].id);
+        if (i % LOADED_ROWS == 0)
+            load_rows(fold, table, i);
         if (!sum.first->is_first)
             continue;
         const struct updated row = row_at(table, sum.first->id);

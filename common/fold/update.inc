@@ -1,5 +1,5 @@
 /* The formulas of fold/update.h. kernels.inc includes this file for each dtype of weights, and
- * defines REAL, REAL_MAX, CONSTANTS (the array of struct formula), ROOT() and NAMED().
+ * defines REAL, REAL_BITS, REAL_MAX, CONSTANTS (the array of struct formula), ROOT() and NAMED().
  *
  * Each loop is elementwise, so the width of the vectors changes no bit. */
 
@@ -8,6 +8,18 @@ typedef REAL NAMED(unaligned) __attribute__((aligned(1), may_alias));
 INLINE int NAMED(is_finite)(REAL x)
 {
     return (x <= REAL_MAX) & (x >= -REAL_MAX);
+}
+
+/* With `?:`, compilers make a masked store, which is slow on some CPUs. */
+INLINE REAL NAMED(choose)(int takes_first, REAL first, REAL second)
+{
+    union {
+        REAL real;
+        REAL_BITS bits;
+    } a = {first}, b = {second};
+    const REAL_BITS mask = -(REAL_BITS)takes_first;
+    a.bits = (a.bits & mask) | (b.bits & ~mask);
+    return a.real;
 }
 
 /* The gradient with the weight decay of all but AdamW. A zero becomes +0, as in an exact sum. */
@@ -30,9 +42,9 @@ INLINE bool NAMED(sgd)(const REAL *c, const NAMED(unaligned) * gradient, const s
         const REAL buffer = has_momentum ? momentum * old_buffer + g : g;
         const REAL weight = old - rate * (nesterov ? g + momentum * buffer : buffer);
         const int is_finite = NAMED(is_finite)(weight); /* then so is the buffer */
-        weights[i] = is_finite ? weight : old;
+        weights[i] = NAMED(choose)(is_finite, weight, old);
         if (has_momentum)
-            buffers[i] = is_finite ? buffer : old_buffer;
+            buffers[i] = NAMED(choose)(is_finite, buffer, old_buffer);
         all_finite &= is_finite;
     }
     return all_finite;
@@ -53,9 +65,9 @@ INLINE bool NAMED(adagrad)(const REAL *c, const NAMED(unaligned) * gradient,
         const REAL sum = rowwise ? row_sum : old_sum + g * g;
         const REAL weight = old - rate * (g / (ROOT(sum + first_sum) + eps));
         const int is_finite = NAMED(is_finite)(weight) & NAMED(is_finite)(sum);
-        weights[i] = is_finite ? weight : old;
+        weights[i] = NAMED(choose)(is_finite, weight, old);
         if (!rowwise)
-            sums[i] = is_finite ? sum : old_sum;
+            sums[i] = NAMED(choose)(is_finite, sum, old_sum);
         all_finite &= is_finite;
     }
     return all_finite;
@@ -101,9 +113,9 @@ INLINE bool NAMED(adam)(const REAL *c, const NAMED(unaligned) * gradient, const 
         const REAL second = beta2 * old_second + second_share * g * g;
         const REAL weight = kept * old - rate * (first / (ROOT(second) / root + eps));
         const int is_finite = NAMED(is_finite)(weight) & NAMED(is_finite)(second);
-        weights[i] = is_finite ? weight : old;
-        firsts[i] = is_finite ? first : old_first;
-        seconds[i] = is_finite ? second : old_second;
+        weights[i] = NAMED(choose)(is_finite, weight, old);
+        firsts[i] = NAMED(choose)(is_finite, first, old_first);
+        seconds[i] = NAMED(choose)(is_finite, second, old_second);
         all_finite &= is_finite;
     }
     return all_finite;
@@ -141,6 +153,7 @@ static void NAMED(fill)(const struct uniform *uniform, uint64_t key, void *row, 
 }
 
 #undef REAL
+#undef REAL_BITS
 #undef REAL_MAX
 #undef CONSTANTS
 #undef ROOT

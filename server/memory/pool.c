@@ -7,6 +7,10 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
+#ifndef MADV_COLLAPSE /* before glibc 2.37 */
+#define MADV_COLLAPSE 25
+#endif
+
 enum {
     ALIGN = 64,
     PAGE = 4096,       /* large blocks begin at different offsets within a page */
@@ -104,6 +108,10 @@ void pool_move_block(void *to, uint64_t to_bytes, void *from, uint64_t from_byte
                MREMAP_MAYMOVE | MREMAP_FIXED, to) == to) {
         madvise(to, class_size(to_bytes) + PAGE,
                 MADV_HUGEPAGE); /* `from` may have been too small */
+        /* Its end had small pages, which may now be a whole huge one. */
+        const uint64_t end = class_size(from_bytes) / HUGE_PAGE * HUGE_PAGE;
+        if (end + HUGE_PAGE <= class_size(to_bytes))
+            madvise((char *)to + end, HUGE_PAGE, MADV_COLLAPSE);
         return;
     }
     memcpy(to, from, bytes);

@@ -375,7 +375,7 @@ static void regular_ids_are_found_again(void **)
             assert_true(id_index_fit(&index, i + 1));
             assert_int_equal(id_index_add(&index, i << shift), i);
         }
-        assert_true(index.n_slots * 12 < IDS * ROW_INDEX_BYTES);
+        assert_true(index.n_buckets * 64 < IDS * ROW_INDEX_BYTES);
         for (uint64_t i = IDS; i-- > IDS / 2;)
             id_index_remove_last(&index, i << shift);
         for (uint64_t i = 0; i < IDS; i++) {

@@ -1,6 +1,6 @@
 /* Finds the row of a raw id. Rows are numbered in the order in which their ids were added.
  *
- * The hash has a random key, so that nobody can choose ids that are slow. An id takes 15 to 20
+ * The hash has a random key, so that nobody can choose ids that are slow. An id takes 16 to 22
  * bytes. To grow, the index moves all ids in one sequential pass. */
 #pragma once
 
@@ -10,8 +10,8 @@ constexpr uint64_t ID_INDEX_ROWS_MAX = UINT64_C(1) << 31;
 
 /* Empty when zeroed. */
 struct id_index {
-    struct id_slot *slots;
-    uint64_t n_slots;
+    struct id_bucket *buckets;
+    uint64_t n_buckets;
     uint64_t count;
     uint64_t key;
 };
