@@ -34,26 +34,6 @@ constexpr size_t SPEC_BYTES_MAX = (4 << 20) - 1024; /* a header, less the rest o
 #define SET_IF_GIVEN(message, name, value) \
     ((message)->has_##name = (value) != 0, (message)->name = (value))
 
-gf_optimizer gf_optimizer_defaults(gf_optimizer_kind kind)
-{
-    switch (kind) {
-    case GF_SGD:
-        return (gf_optimizer){.kind = kind, .lr = 1e-3};
-    case GF_ADAGRAD:
-        return (gf_optimizer){.kind = kind, .lr = 1e-2, .eps = 1e-10};
-    case GF_ADAM:
-    case GF_ADAMW:
-        return (gf_optimizer){.kind = kind,
-                              .lr = 1e-3,
-                              .weight_decay = kind == GF_ADAMW ? 1e-2 : 0,
-                              .beta1 = 0.9,
-                              .beta2 = 0.999,
-                              .eps = 1e-8};
-    default:
-        return (gf_optimizer){.kind = kind};
-    }
-}
-
 /* A program for a newer library must not get a job that ignores one of its rules. */
 static gf_code spec_check_optimizer(const gf_optimizer *optimizer, gf_error *error)
 {

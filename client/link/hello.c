@@ -104,6 +104,7 @@ static gf_code hello_make(struct link *link, uint32_t timeout_ms, bool offers_lo
     else if (!link->insecure)
         op.token = link->token;
     SET(&op, client_id, link->client_id);
+    SET(&op, knows_optimizers, true);
     op.has_heartbeats = op.heartbeats = true;
     op.has_lossless = op.lossless = made->offers_lossless = offers_lossless;
     op.has_always_compress = op.always_compress = link->lossless == LINK_LOSSLESS_ALWAYS;

@@ -129,7 +129,9 @@ struct MHD_Response *job_response(const struct admin *admin, const char *name, c
                                   uint64_t nodes_max, bool *found);
 
 /* Writes one node as JSON. id: the index of the node in its job. */
-void job_write_node(struct text *out, const struct node *node, size_t id);
+struct held_node;
+void job_write_node(struct text *out, const struct node *node, const struct held_node *held,
+                    size_t id);
 
 enum {
     MISSING_SHOWN = 6,  /* missing workers that a summary names */

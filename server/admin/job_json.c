@@ -205,7 +205,8 @@ static void write_spec(struct text *out, const struct part *part)
     text_number(out, "node_count", part->tape.size);
 }
 
-void job_write_node(struct text *out, const struct node *node, size_t id)
+void job_write_node(struct text *out, const struct node *node, const struct held_node *held,
+                    size_t id)
 {
     text_add(out, "{\"id\":");
     text_uint(out, id);
@@ -220,8 +221,8 @@ void job_write_node(struct text *out, const struct node *node, size_t id)
     text_bool(out, "requires_grad", node->requires_grad);
     text_bool(out, "auxiliary", node->auxiliary);
     text_number(out, "expected", node->expected);
-    if (node->rows > 0)
-        text_number(out, "rows", node->rows);
+    if (held != nullptr && held->rows > 0)
+        text_number(out, "rows", held->rows);
     text_number(out, "bytes", node->bytes);
     text_add(out, "}");
 }
@@ -272,7 +273,9 @@ static void stream_nodes(struct job_stream *s)
     const size_t end = tape->size < s->nodes_max ? tape->size : s->nodes_max;
     for (; s->next_node < end && s->answer.text.length < PIECE_BYTES; s->next_node++) {
         text_add(&s->answer.text, s->next_node > 0 ? ",\n" : "\n");
-        job_write_node(&s->answer.text, &tape->nodes[s->next_node], s->next_node);
+        job_write_node(&s->answer.text, &tape->nodes[s->next_node],
+                       s->part->held != nullptr ? &s->part->held[s->next_node] : nullptr,
+                       s->next_node);
     }
     if (s->next_node < end)
         return;

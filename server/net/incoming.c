@@ -103,6 +103,7 @@ static enum code answer_hello(struct connection *c, uint64_t id, const Gradfold_
         snprintf(c->peer.host, sizeof c->peer.host, "%.*s", (int)name_span(hello->host),
                  hello->host);
     c->peer.client_id = hello->client_id;
+    c->peer.lacks_optimizers = !hello->knows_optimizers;
     c->takes_heartbeats = hello->heartbeats;
     encode_done(&parts, id, GRADFOLD__V1__REQUEST__OP_HELLO);
     parts.hello.server_version = (char *)GRADFOLD_VERSION;

@@ -81,7 +81,7 @@ class Message:
         return _native(self).SerializeToString()
 
 
-def new(kind, **fields):
+def new(kind, /, **fields):
     return Message(kind, **{name: value for name, value in fields.items() if value is not None})
 
 

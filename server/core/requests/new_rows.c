@@ -33,7 +33,7 @@ static enum code refuse_claim(const struct part *part, const struct id_table *ta
 }
 
 /* Sets push.row_numbers. The new ids stay in the indexes, also after an error. */
-static enum code find_rows(struct push *push, struct error *error)
+static enum code find_rows(struct push *push, bool is_accepted, struct error *error)
 {
     uint64_t *numbers = malloc((push->n_terms + push->n_rows + 1) * sizeof *numbers);
     if (numbers == nullptr)
@@ -46,8 +46,9 @@ static enum code find_rows(struct push *push, struct error *error)
         if (table == nullptr)
             continue;
         numbers[i] = first;
-        if (!id_table_claim(table, term_ids(term, push->body), term->length,
-                            id_table_capacity(push->part, table), numbers + first))
+        const uint64_t most =
+            is_accepted ? ID_INDEX_ROWS_MAX : id_table_capacity(push->part, table);
+        if (!id_table_claim(table, term_ids(term, push->body), term->length, most, numbers + first))
             return refuse_claim(push->part, table, error);
         first += term->length;
     }
@@ -77,7 +78,7 @@ static void plan_rows(struct part *part, bool has_spare)
         const uint64_t rows = t->index.count;
         const uint64_t roomy = least(rows + rows / SPARE_SHARE, id_table_capacity(part, t));
         if (rows > t->claimed && rows > t->room && (rows > t->reserved || !has_spare))
-            id_table_reserve(part, t, has_spare ? roomy : rows);
+            id_table_reserve(part, t, has_spare ? most(roomy, rows) : rows);
     }
     part->list_bytes += admission_bytes_of_size(part);
 }
@@ -111,7 +112,7 @@ enum code new_rows_claim(struct core *core, struct update *update, struct round 
     if (part->n_id_tables == 0)
         return CODE_OK;
     const uint64_t list_bytes = part->list_bytes;
-    enum code code = find_rows(push, &reply->error);
+    enum code code = find_rows(push, false, &reply->error);
     if (code == CODE_OK && lacks_reservation(push) &&
         admit_rows(core, part, true, reply) != CODE_OK &&
         (code = admit_rows(core, part, false, reply)) != CODE_OK)
@@ -135,7 +136,7 @@ bool new_rows_restore(struct core *core, struct round *round, struct push *push)
     struct error error;
     if (part->n_id_tables == 0 || weights_are_loading(part))
         return true;
-    if (find_rows(push, &error) != CODE_OK)
+    if (find_rows(push, true, &error) != CODE_OK)
         return false;
     if (lacks_reservation(push)) {
         plan_rows(part, true);

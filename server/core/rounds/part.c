@@ -311,6 +311,11 @@ enum code part_compare(const struct part *part, const struct part_spec *spec, st
 
 enum code part_check_client(const struct part *part, const struct event *event, struct error *error)
 {
+    if (part_has_optimizers(part) && event->peer->lacks_optimizers)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "job '%.200s' has an optimizer, which needs a client newer than 0.19.0. "
+                         "Upgrade gradfold on this machine",
+                         part->job->name);
     if (!part_is_share(part) || event->knows_spread)
         return CODE_OK;
     return error_set(error, CODE_INVALID_ARGUMENT,

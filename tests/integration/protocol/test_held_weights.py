@@ -75,6 +75,17 @@ class WeightsCase(ServerCase):
         return self.expect(self.conn.call("describe_job", job=job), OK).result.job
 
 
+class OlderClients(WeightsCase):
+    def test_a_client_that_knows_no_optimizers_cannot_use_one(self):
+        job = self.loaded([node(F32, [1])], [[1]], optimizer=new("Optimizer", kind=3, lr=0.5))
+        for knows, code in (False, INVALID_ARGUMENT), (True, OK):
+            other = self.connect()
+            self.expect(other.call("hello", protocol=1, knows_optimizers=knows), OK)
+            self.add(job, [tensor(0, [4])], code, conn=other)
+            self.newest(job, code=code, conn=other)
+        self.assertEqual(self.values(self.newest(job)), [[-1]])
+
+
 class Loading(WeightsCase):
     OPTIONS = ("--idle-timeout", "1s")
 

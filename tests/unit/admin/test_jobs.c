@@ -288,7 +288,7 @@ static void any_bytes_in_a_name_give_valid_json(void **state)
     for (size_t i = 0; i < sizeof cases / sizeof *cases; i++) {
         struct node node = {.name = cases[i].name, .dtype = DTYPE_F64};
         struct text text = {0};
-        job_write_node(&text, &node, i);
+        job_write_node(&text, &node, nullptr, i);
         assert_false(text.failed);
         json_t *json = json_loadb(text.bytes, text.length, JSON_REJECT_DUPLICATES, NULL);
         assert_non_null(json);

@@ -283,7 +283,7 @@ static void an_older_server_gets_no_request_about_weights(void **state)
 static void an_older_server_gets_no_request_about_optimizers(void **state)
 {
     struct fixture *f = *state;
-    const gf_optimizer sgd = gf_optimizer_defaults(GF_SGD);
+    const gf_optimizer sgd = {.kind = GF_SGD, .lr = 1e-3};
     const gf_node nodes[] = {{.dtype = GF_F32, .optimizer = &sgd},
                              {.dtype = GF_F32, .capacity = 1},
                              {.dtype = GF_F32, .init = &(gf_uniform){.high = 1}},

@@ -89,7 +89,12 @@ static void assert_scalars(gf_client *client, const char *job, const float expec
 
 static void a_job_is_described_with_its_optimizers_and_rows(void **state)
 {
-    const gf_optimizer adamw = gf_optimizer_defaults(GF_ADAMW);
+    const gf_optimizer adamw = {.kind = GF_ADAMW,
+                                .lr = 1e-3,
+                                .weight_decay = 1e-2,
+                                .beta1 = 0.9,
+                                .beta2 = 0.999,
+                                .eps = 1e-8};
     gf_job_args args = job_named("described");
     args.optimizer = &adamw;
     args.initial = rows;
