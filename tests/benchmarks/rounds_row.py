@@ -125,7 +125,9 @@ class Row:
 
     def shapes(self) -> list[Shape]:
         if held := _HELD_WEIGHTS.fullmatch(self.model):
-            return [(int(held[2]), _HELD_WIDTH if self.tables == 1 else _HELD_WIDTH // 2)] * self.tables
+            return [
+                (int(held[2]), _HELD_WIDTH if self.tables == 1 else _HELD_WIDTH // 2)
+            ] * self.tables
         if self.model in _MODELS:
             return _MODELS[self.model]
         match = _EQUAL_TENSORS.fullmatch(self.model)

@@ -52,7 +52,7 @@ FIELDS = {kind.name: {field.name: field for field in kind.field} for kind in _SC
 class Message:
     """A message whose fields are plain values and lists. None stands for an absent field."""
 
-    def __init__(self, kind, **fields):
+    def __init__(self, kind, /, **fields):
         vars(self).update(_kind=kind, **fields)
 
     def __getattr__(self, name):

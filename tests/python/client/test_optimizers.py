@@ -1,4 +1,5 @@
 # Tests gradfold/optim.py, _client/optimizers.py, _util/numbers.py, fold/update.c.
+# Tests rounds/optimizer_check.c.
 """The server's optimizers: their bits, their learning rates, and their refusals."""
 
 import hashlib
