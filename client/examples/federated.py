@@ -22,7 +22,7 @@ import gradfold
 from gradfold import optim
 
 LEARNING_RATE, BATCH_SIZE = 0.2, 16  # of the clients
-ADAM = optim.Adam(lr=0.05, betas=(0.9, 0.99), eps=1e-3)  # of the server
+ADAM = optim.Adam(lr=0.2, betas=(0.9, 0.99), eps=0.03)  # of the server
 (IMAGES, LABELS), TEST = digits.load()
 
 

@@ -178,6 +178,11 @@ def test_a_wrong_table_is_refused(client, name, shape, options, error, words):
         client.create_job(name, [Node("t", shape, **options)], 1, initial={})
 
 
+def test_a_node_among_arrays_is_refused_with_the_remedy(client, name):
+    with pytest.raises(TypeError, match="'user'.*Give a list"):
+        client.create_job(name, {"user": NODES[0], "bias": BIAS}, 1, initial={})
+
+
 # -- Limits and growth --
 
 

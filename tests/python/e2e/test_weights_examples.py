@@ -80,7 +80,7 @@ def test_asynchronous_sgd_is_as_good_as_one_process(tmp_path):
 def test_fedadam_is_as_good_as_one_process(tmp_path):
     creator = "--create", "--quorum=2"
     accuracy, alone = train_with_kills(tmp_path, "federated.py", 4, 40, "--rounds", creator)
-    assert accuracy > max(90, alone - 4)
+    assert accuracy > max(90, alone - 5)  # the last ten rounds have only half of the clients
 
 
 @pytest.mark.slow

@@ -255,6 +255,11 @@ def _with_float_number(node: Node) -> Node:
 
 
 def _node_like(name: str, leaf: Any) -> Node:
+    if isinstance(leaf, Node):
+        raise TypeError(
+            f"cannot use the Node {leaf.name!r} in a tree of arrays. Give a list that has a "
+            "Node(name, shape) for each tensor"
+        )
     has_numpy_dtype = isinstance(getattr(leaf, "dtype", None), np.dtype)
     is_description = has_numpy_dtype and not hasattr(leaf, "__array__")  # jax.ShapeDtypeStruct
     if isinstance(leaf, Quantized) or is_description:
