@@ -144,7 +144,7 @@ def _named_nodes(job: Job, tree: Tree, path: Path) -> list[tuple[int, Any]]:
         if not path and key in node_ids:
             named.append((node_ids[key], child))
         elif not path and container.kind == "dict" and isinstance(key, (int, np.integer)):
-            job.node(key)  # raises UnknownNode
+            job.node(int(key))  # raises UnknownNode
             named.append((int(key), child))
         elif (name := trees.node_name((*path, key))) in node_ids:
             named.append((node_ids[name], child))
