@@ -162,6 +162,7 @@ static uint64_t step_core(struct io_loop *l, struct event *event)
     event->store_is_full = lacks_room || event->store_is_deleted;
     const bool creates = event->kind == EVENT_CREATE_JOB && room > 0;
     event->store_room = s->store ? disk_store_room(s->store, creates) : 0;
+    event->store_room_in_doubt = s->store ? disk_store_room_in_doubt(s->store) : 0;
     event->store_has_unknown_damage = creates && store_has_unknown_damage(s->store);
     core_step(s->core, event, &s->update);
     if (log_wants(s->log, LOG_LEVEL_DEBUG))

@@ -329,12 +329,15 @@ void core_step(struct core *core, const struct event *event, struct update *upda
     core->store_is_full = event->store_is_full;
     core->store_is_deleted = event->store_is_deleted;
     core->store_room = event->store_room > 0 ? event->store_room : UINT64_MAX;
+    core->store_room_in_doubt = event->store_room_in_doubt;
     core->now_ms = event->now_ms;
     core->steps++;
     if (has_leftovers(core))
         free_leftovers(core);
-    if (core->is_just_restored)
+    if (core->is_just_restored) {
         remove_unstarted_jobs(core);
+        snapshots_restore_room(core);
+    }
     /* This comes first, because nothing may be answered to a lost peer. */
     if (event->kind == EVENT_PEER_LOST) {
         remove_peer(core, event->peer, event->now_ms);

@@ -353,6 +353,8 @@ struct event {
     bool store_is_deleted;         /* the reason for store_is_full is that the directory is gone */
     bool store_has_unknown_damage; /* CREATE_JOB: see damage_admit() */
     uint64_t store_room;           /* bytes that the store has free for tensors; 0: unknown */
+    /* The store is taking or freeing space, so its room may prove larger, or this much smaller. */
+    uint64_t store_room_in_doubt;
     struct peer *peer;
     uint64_t request_id;
     uint64_t uid; /* the request's job must have the part with this uid; 0: any job of its name */

@@ -75,10 +75,11 @@ struct core {
     struct list retired_rounds; /* struct round.link */
     struct list deleted_parts;  /* struct part.link */
 
-    bool store_is_full;    /* event.store_is_full of this step */
-    bool store_is_deleted; /* event.store_is_deleted of this step */
-    uint64_t store_room;   /* event.store_room of this step; UINT64_MAX: unknown */
-    bool is_just_restored; /* the next step is the first after core_end_restore() */
+    bool store_is_full;           /* event.store_is_full of this step */
+    bool store_is_deleted;        /* event.store_is_deleted of this step */
+    uint64_t store_room;          /* event.store_room of this step; UINT64_MAX: unknown */
+    uint64_t store_room_in_doubt; /* as in the event of this step */
+    bool is_just_restored;        /* the next step is the first after core_end_restore() */
     bool stopping;
     unsigned closing;        /* number of rounds that are closing */
     struct core_stats stats; /* core_stats() adds the state of the memory */

@@ -295,6 +295,8 @@ void disk_store_free(struct store *store)
         run_tasks(w) == 0)
         space_trim(w);
     list_remove(&w->ranges.gap.place);
+    list_each (link, &w->slots) /* with their extensions */
+        space_free_body(w, list_entry(link, struct disk_body, of_slots));
     list_each (link, &w->ranges.all)
         space_free_body(w, list_entry(link, struct disk_body, range.place));
     state_log_close(&w->copy);

@@ -11,12 +11,18 @@ void space_place(struct disk_store *w, struct disk_body *body)
     body->stored.offset = body->range.offset;
 }
 
+static void end_extension(struct disk_store *w, struct disk_body *slot)
+{
+    if (slot->extension != nullptr)
+        space_release_body(w, slot->extension, true);
+    slot->extension = nullptr;
+}
+
 static void end_slot(struct disk_store *w, struct disk_body *body)
 {
     if (!list_empty(&body->of_unallocated))
         w->unallocated_bytes -= body->range.bytes - body->allocated;
-    w->unallocated_bytes -= body->promised;
-    body->promised = 0;
+    end_extension(w, body);
     list_remove(&body->of_unallocated);
     list_remove(&body->of_slots);
     body->owner = 0;
@@ -62,6 +68,14 @@ uint64_t disk_store_room(struct store *store, bool measures)
     return bytes > w->unallocated_bytes ? bytes - w->unallocated_bytes : 1;
 }
 
+uint64_t disk_store_room_in_doubt(struct store *store)
+{
+    const struct disk_store *w = on_disk(store);
+    return w->changes_space || space_has_task(w)
+               ? w->unswept_bytes + LONG_TASK_PIECES * w->sizes.piece
+               : 0;
+}
+
 struct disk_body *space_new_body(const struct disk_store *w, uint64_t length)
 {
     struct disk_body *body = calloc(1, sizeof *body);
@@ -92,21 +106,30 @@ void space_begin_slot(struct disk_store *w, struct disk_body *body, uint64_t own
     list_append(&w->slots, &body->of_slots);
 }
 
-/* If the disk is too full, the slot has only the space that its range has in the file already.
- * NULL: no memory. */
-static struct disk_body *slot_new(struct disk_store *w, uint64_t owner, uint64_t length)
+/* A range whose space tasks will take, after the sweeps that are due. NULL: no memory. */
+static struct disk_body *reserve(struct disk_store *w, uint64_t length)
 {
     struct disk_body *body = space_new_body(w, length);
     if (body == nullptr)
         return nullptr;
     w->ranges.next = &w->ranges.all; /* the first gap that fits may be an earlier server's slot */
     space_place(w, body);
-    space_begin_slot(w, body, owner);
-    if (disk_has_space(w, body->range.bytes)) {
-        list_append(&w->unallocated, &body->of_unallocated);
-        w->unallocated_bytes += body->range.bytes;
-    }
+    list_append(&w->unallocated, &body->of_unallocated);
+    w->unallocated_bytes += body->range.bytes;
     return body;
+}
+
+static struct disk_body *slot_new(struct disk_store *w, uint64_t owner, uint64_t length)
+{
+    struct disk_body *body = reserve(w, length);
+    if (body != nullptr)
+        space_begin_slot(w, body, owner);
+    return body;
+}
+
+static uint64_t extended_bytes(const struct disk_body *slot)
+{
+    return slot->range.bytes + (slot->extension == nullptr ? 0 : slot->extension->range.bytes);
 }
 
 static bool is_unused(const struct disk_body *slot)
@@ -124,25 +147,25 @@ static void give_up_slot(struct disk_store *w, struct disk_body *slot)
         w->over_bytes += slot->range.bytes;
 }
 
-/* Replaces a free slot by one of the size that it was promised. */
-static void keep_promise(struct disk_store *w, struct disk_body *slot)
+/* A free slot is replaced by a larger one. Any other gets an extension until it is free. */
+static void grow_slot(struct disk_store *w, struct disk_body *slot, uint64_t length)
 {
-    const uint64_t owner = slot->owner, length = slot->range.bytes + slot->promised;
-    if (slot->promised == 0 || !is_unused(slot) || !list_empty(&slot->list))
-        return;
-    give_up_slot(w, slot);
-    slot_new(w, owner, length);
+    const uint64_t owner = slot->owner;
+    if (is_unused(slot) && list_empty(&slot->list)) {
+        give_up_slot(w, slot);
+        slot_new(w, owner, length);
+    } else {
+        end_extension(w, slot);
+        slot->extension = reserve(w, length - slot->range.bytes);
+    }
 }
 
 static void grow_slots(struct disk_store *w, uint64_t owner, uint64_t length)
 {
     list_each (link, &w->slots) {
         struct disk_body *slot = list_entry(link, struct disk_body, of_slots);
-        if (slot->owner != owner || length <= slot->range.bytes + slot->promised)
-            continue;
-        w->unallocated_bytes += length - slot->range.bytes - slot->promised;
-        slot->promised = length - slot->range.bytes;
-        keep_promise(w, slot);
+        if (slot->owner == owner && length > extended_bytes(slot))
+            grow_slot(w, slot, length);
     }
 }
 
@@ -155,7 +178,7 @@ struct disk_body *space_unused_slot(struct disk_store *w, uint64_t owner, uint64
             continue;
         if (length <= slot->range.bytes)
             return slot;
-        room = MAX(room, slot->range.bytes + slot->promised);
+        room = MAX(room, extended_bytes(slot));
         give_up_slot(w, slot);
     }
     return disk_has_space(w, room) ? slot_new(w, owner, room) : nullptr;
@@ -266,8 +289,8 @@ void space_release_bodies(struct disk_store *w, uint64_t batch)
         } else if (body->owner == 0) {
             w->over_bytes -= body->range.bytes;
             space_release_body(w, body, sweeps);
-        } else {
-            keep_promise(w, body);
+        } else if (body->extension != nullptr) {
+            grow_slot(w, body, extended_bytes(body));
         }
     }
     if (batch == w->deleting_batch) /* earlier bodies of the part have left gaps */

@@ -18,7 +18,8 @@
  *    until a record of their elastic job does not keep them. The core has no copy of these blobs,
  *    so tasks read them for each pull.
  *    A part with weights has two *slots*, for its snapshot and for the next one. Their space is
- *    taken at the part's creation, and grows with its rows. So a full disk cannot prevent the snapshot that frees pushes.
+ *    taken at the part's creation, and grows with its rows. So a full disk cannot prevent the
+ *    snapshot that frees pushes.
  *    Gaps go back to the file system when a part is deleted, or if the disk has little space.
  * 6. If the log has grown, its copy is compacted, and written to a new file that
  *    replaces the old one. A restart does that, too. The first record of a later format also
@@ -674,6 +675,7 @@ enum disk_news disk_store_end_task(struct store *store, struct disk_task *task)
         return end_batch(w, task);
     if (task->kind != TASK_PIECE) {
         w->changes_space = false;
+        w->free_bytes = disk_free_bytes(w->disk);
         return DISK_NOTHING;
     }
     if (task->error != 0 && !disk_is_full(task->error))

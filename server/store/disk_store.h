@@ -47,6 +47,9 @@ bool disk_store_has_room(struct store *store, uint64_t bytes);
 /* The value of event.store_room. measures: asks the file system now, and not after the last batch. */
 uint64_t disk_store_room(struct store *store, bool measures);
 
+/* The value of event.store_room_in_doubt. */
+uint64_t disk_store_room_in_doubt(struct store *store);
+
 /* Why disk_store_has_room() has returned false, for the operator. */
 const char *disk_store_why_full(struct store *store);
 

@@ -25,7 +25,8 @@ struct disk_body {
     uint64_t owner;             /* id of the part whose slot this is; 0: it is no slot */
     struct list of_slots;       /* disk_store.slots */
     struct list of_unallocated; /* disk_store.unallocated */
-    uint64_t promised;  /* bytes by which the slot will grow when its snapshot is obsolete */
+    /* Owned. Keeps the space by which the slot will grow when its snapshot is obsolete. */
+    struct disk_body *extension;
     uint64_t allocated; /* bytes of the range for which tasks have taken space */
 
     /* While the body is being written. */
@@ -55,7 +56,7 @@ struct disk_store {
     struct ranges ranges;
     struct list slots;          /* struct disk_body.of_slots */
     struct list unallocated;    /* struct disk_body.of_unallocated: slots that need space */
-    uint64_t unallocated_bytes; /* how much they need, and what slots are promised */
+    uint64_t unallocated_bytes; /* how much they need */
     uint64_t free_bytes;        /* of the file system, when it was last asked */
     uint64_t over_bytes;        /* of the bodies in `over` that are no slots */
     uint64_t unswept_bytes;     /* of the bodies that the present sweeps free */

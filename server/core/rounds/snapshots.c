@@ -73,18 +73,29 @@ enum code snapshots_admit_growth(struct core *core, struct part *part, struct er
 {
     if (!has_snapshots(core, part) || part->model_bytes <= part->slot_bytes)
         return CODE_OK;
-    const uint64_t room = unpromised_room(core);
+    const uint64_t room = left_of(unpromised_room(core), core->store_room_in_doubt);
     const uint64_t needed = 2 * (part->model_bytes - part->slot_bytes);
+    const bool may_get_room = core->store_room_in_doubt > 0 || needed <= room + part->logged_bytes;
     if (needed > room)
-        return error_set(
-            error, needed - room <= part->logged_bytes ? CODE_UNAVAILABLE : CODE_RESOURCE_EXHAUSTED,
-            "the job needs another %" PRIu64 " bytes of disk, and %" PRIu64
-            " are free in the server's state directory (--state-dir)",
-            needed, room);
+        return error_set(error, may_get_room ? CODE_UNAVAILABLE : CODE_RESOURCE_EXHAUSTED,
+                         "the job needs another %" PRIu64 " bytes of disk, and %" PRIu64
+                         " are free in the server's state directory (--state-dir)",
+                         needed, room);
     const uint64_t spare = part->model_bytes / SLOT_SPARE_SHARE + SLOT_SPARE_BYTES;
     part->slot_bytes = part->model_bytes + least(spare, (room - needed) / 4);
     record_reservation(core, part);
     return CODE_OK;
+}
+
+void snapshots_restore_room(struct core *core)
+{
+    list_each (link, &core->parts) {
+        struct part *part = list_entry(link, struct part, link);
+        if (!has_snapshots(core, part) || part->is_damaged || part->model_bytes <= part->slot_bytes)
+            continue;
+        part->slot_bytes = part->model_bytes;
+        record_reservation(core, part);
+    }
 }
 
 uint64_t snapshots_log_bytes(const struct part *part)

@@ -19,10 +19,13 @@
 MUST_USE enum code snapshots_admit(const struct core *core, const struct part *part,
                                    struct error *error);
 
-/* Gives the store's snapshots room for part.model_bytes. CODE_UNAVAILABLE: it will have that room
- * when a snapshot has replaced the pushes. */
+/* Gives the store's snapshots room for part.model_bytes. CODE_UNAVAILABLE: it may have that room
+ * soon, e.g. when a snapshot has replaced the pushes. */
 MUST_USE enum code snapshots_admit_growth(struct core *core, struct part *part,
                                           struct error *error);
+
+/* After a restart, the store has room only for the rows of its last snapshots. */
+void snapshots_restore_room(struct core *core);
 
 /* The most bytes that the records of the pushes between two snapshots take in memory. */
 uint64_t snapshots_log_bytes(const struct part *part);

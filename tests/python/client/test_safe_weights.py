@@ -137,6 +137,32 @@ def test_a_job_trains_in_the_least_room_that_is_accepted():
         assert right_version(client) == 1500
 
 
+@pytest.mark.parametrize("size, count", [("12M", 100), ("24M", 500), ("40M", 8000)])
+def test_a_table_that_has_filled_the_disk_still_trains_its_rows(size, count):
+    def push(first):
+        rows = Rows(np.arange(first, first + count), np.ones((count, WIDTH), np.float32))
+        client.push("job", None, 0, None, {"t": rows}, final=True, timeout=10 * SCALE)
+
+    node = Node("t", (None, WIDTH), rows=count, optimizer=gradfold.optim.SGD(1, momentum=0.5))
+    with (
+        contextlib.closing(SmallDisk("tmpfs", size)) as disk,
+        disk.enter(Server("--state-dir", disk.state_dir)) as server,
+        connect(server) as client,
+    ):
+        client.create_job("job", [node], 1, initial={})
+        with pytest.raises(gradfold.ResourceExhausted, match="bytes of disk"):
+            for stored in range(0, 10**6, count):
+                push(stored)
+                if stored == 30 * count:
+                    server.restart()
+        for _ in range(3):
+            for _ in range(30_000 // count):
+                push(0)
+            server.restart()
+        assert client.describe("job").stored_rows == {"t": stored}
+        assert stored > int(size[:-1]) * 500  # its two snapshots take half of the disk
+
+
 def test_small_pushes_leave_room_for_a_compaction_of_the_log():
     ones = {"d": np.ones(12_000, np.float32)}
     with (
