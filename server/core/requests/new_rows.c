@@ -50,6 +50,7 @@ static enum code find_rows(struct push *push, bool is_accepted, struct error *er
             is_accepted ? ID_INDEX_ROWS_MAX : id_table_capacity(push->part, table);
         if (!id_table_claim(table, term_ids(term, push->body), term->length, most, numbers + first))
             return refuse_claim(push->part, table, error);
+        id_table_fit_capacity(push->part, table);
         first += term->length;
     }
     return CODE_OK;

@@ -20,6 +20,12 @@ uint64_t id_table_capacity(const struct part *part, const struct id_table *table
     return least(part->held[table->node].capacity, ID_INDEX_ROWS_MAX);
 }
 
+void id_table_fit_capacity(struct part *part, const struct id_table *table)
+{
+    if (table->index.count > part->held[table->node].capacity)
+        part->held[table->node].capacity = table->index.count;
+}
+
 void id_table_reserve(struct part *part, struct id_table *table, uint64_t rows)
 {
     const uint64_t more = rows - table->reserved; /* modulo 2^64 */
@@ -222,6 +228,7 @@ enum code id_tables_restore(struct part *part, unsigned char **image, uint64_t b
             !id_index_add_new(&t->index, t->arrays[ARRAY_IDS], rows))
             return refuse_image(error);
         id_table_end_loading(t, *image, part);
+        id_table_fit_capacity(part, t);
     }
     if (end != bytes)
         return refuse_image(error);

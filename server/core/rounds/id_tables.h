@@ -32,6 +32,9 @@ constexpr uint64_t ROW_INDEX_BYTES = 24;
 
 uint64_t id_table_capacity(const struct part *part, const struct id_table *table);
 
+/* A restart finds more rows than the capacity if a damaged log has lost the record of a growth. */
+void id_table_fit_capacity(struct part *part, const struct id_table *table);
+
 /* Sets table.reserved, and with it part.model_bytes and part.reserved_rows. */
 void id_table_reserve(struct part *part, struct id_table *table, uint64_t rows);
 

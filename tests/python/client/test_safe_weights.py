@@ -335,6 +335,29 @@ def test_a_damaged_snapshot_keeps_the_name(tmp_path):
         assert right_version(client) == 1
 
 
+@pytest.mark.parametrize("workers", [1, 3])
+def test_a_job_whose_growth_is_lost_keeps_its_newest_snapshot(tmp_path, workers):
+    def create_with(capacity, workers):
+        node = Node("t", (None, WIDTH), capacity=capacity)
+        client.create_job("model", [node], workers, quorum=1, initial={})
+
+    with Server("--state-dir", tmp_path) as server, connect(server) as client:
+        create_with(10, 1)
+        create_with(0x123456789ABC, workers)
+        for version, count in enumerate([20, 20, 40_000, 30, 30], 1):  # the third has a snapshot
+            rows = Rows(np.arange(count) % 1000 + 1000 * version, np.ones((count, WIDTH), "f4"))
+            client.push("model", version, workers - 1, 0, {"t": rows}, final=True)
+            client.pull("model")
+        server.kill()
+        capacity = (0x123456789ABC).to_bytes(8, "little")
+        flip(tmp_path / "log", (tmp_path / "log").read_bytes().index(capacity))
+        for _ in range(2):
+            server.restart()
+            pulled = client.pull("model")
+            assert pulled.round >= 3
+            assert len(pulled["t"].ids) == 1040 + 30 * (pulled.round - 3)
+
+
 def outcome_of_damage(folder, last):
     """Checks that no worker can train anything but the newest version."""
     with Server("--state-dir", folder, "--no-sync") as server, connect(server) as client:
