@@ -286,6 +286,7 @@ void record_store_write(struct record_store *store, const struct list *records)
             forget_training(store, record);
         const bool has_weights =
             record->kind == RECORD_SUMS && find_part(store, record->part)->spec.rules.holds_weights;
+        must(!has_weights || record->sums.stored == nullptr || record->sums.replace_pushes);
         if (record->kind == RECORD_SUMS && record->sums.replace_pushes)
             forget_bodies(store, record, has_weights);
         if (record->kind == RECORD_SUMS && (!has_weights || record->sums.replace_pushes))

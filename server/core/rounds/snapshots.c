@@ -144,7 +144,10 @@ bool snapshot_holds_up(const struct core *core, const struct round *round)
 
 bool snapshot_must_close(const struct core *core, const struct round *round)
 {
-    return round->part->logged_bytes + cost_of(core, round) > bound_of(core, round->part);
+    const struct part *part = round->part;
+    /* A refused push can lower the bound during a fold, and snapshots must end in their order. */
+    return part->pins[PIN_OF_SNAPSHOT] == nullptr &&
+           part->logged_bytes + cost_of(core, round) > bound_of(core, part);
 }
 
 void snapshots_count_round(const struct core *core, const struct round *round, bool has_snapshot)
