@@ -358,6 +358,8 @@ static void tables_follow_the_model(void **)
         refusals += h.refusals;
         discarded += h.discarded;
         rows = most(rows, h.model.rows[0]);
+        while (!list_empty(&h.rig.copies))
+            store_piece(&h);
         h.rig.hold_pins = false;
         rig_free(&h.rig);
     }

@@ -71,15 +71,15 @@ static bool lacks_reservation(const struct push *push)
     return false;
 }
 
-/* Plans for the rows in the indexes, or for the claimed ones if a table has room for fewer. */
+/* Plans for the rows in the indexes. */
 static void plan_rows(struct part *part, bool has_spare)
 {
     part->list_bytes -= admission_bytes_of_size(part);
     for (struct id_table *t = part->id_tables; t < part->id_tables + part->n_id_tables; t++) {
         const uint64_t rows = t->index.count;
         const uint64_t roomy = least(rows + rows / SPARE_SHARE, id_table_capacity(part, t));
-        if (rows > t->claimed && rows > t->room && (rows > t->reserved || !has_spare))
-            id_table_reserve(part, t, has_spare ? most(roomy, rows) : rows);
+        if (rows > t->claimed && (rows > t->reserved || !has_spare))
+            id_table_reserve(part, t, has_spare ? roomy : rows);
     }
     part->list_bytes += admission_bytes_of_size(part);
 }
@@ -91,7 +91,7 @@ static void forget_claims(struct part *part)
         if (t->index.count == t->claimed)
             continue;
         id_table_forget_claims(t);
-        id_table_reserve(part, t, most(t->claimed, t->room));
+        id_table_reserve(part, t, t->claimed);
     }
     part->list_bytes += admission_bytes_of_size(part);
 }
@@ -166,4 +166,13 @@ bool new_rows_restore_all(struct core *core, struct part *part)
                 return false;
     }
     return true;
+}
+
+void new_rows_end_restore(struct core *core, struct part *part)
+{
+    part->list_bytes -= admission_bytes_of_size(part);
+    for (struct id_table *t = part->id_tables; t < part->id_tables + part->n_id_tables; t++)
+        id_table_reserve(part, t, t->claimed);
+    part->list_bytes += admission_bytes_of_size(part);
+    memory_reserve(&core->memory, part, &part->reservation);
 }

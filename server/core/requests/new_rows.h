@@ -14,3 +14,6 @@ MUST_USE bool new_rows_restore(struct core *core, struct round *round, struct pu
 /* The part has got its tables from a snapshot. Claims the rows of the pushes that came before it in
  * the log. */
 MUST_USE bool new_rows_restore_all(struct core *core, struct part *part);
+
+/* Gives up the spare rows of a restart, for which the earlier server may have had no memory. */
+void new_rows_end_restore(struct core *core, struct part *part);

@@ -21,7 +21,7 @@ struct id_table {
 
     /* Numbers of rows. */
     uint64_t reserved;
-    uint64_t room;
+    uint64_t room;    /* can exceed `reserved`, because untouched pages take no memory */
     uint64_t claimed; /* index.count, without the rows of a push that is being checked */
     uint64_t listed;
     _Atomic uint64_t stored;

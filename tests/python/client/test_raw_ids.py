@@ -218,6 +218,7 @@ def test_a_full_server_refuses_new_rows_and_still_trains_the_stored_ones(tmp_pat
                 push(client, job, {"t": ones(np.arange(stored, stored + count), 256)})
         assert stored >= 2**12
         harness.restart(server)
+        assert "reserved more than --memory" not in server.log()
         push(client, job, {"t": ones([0], 256)})
         pulled = client.pull(job, rows={"t": [0, stored - 1, stored]})
         assert pulled["t"][:, 0].tolist() == [-2.5, -1, 0]
