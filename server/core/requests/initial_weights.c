@@ -111,19 +111,18 @@ static enum code take_term(const struct round *round, const struct term *term, u
     const size_t size = dtype_size(term->dtype);
     if (term->length == 0)
         return CODE_OK;
-    if (kind == ARRAY_IDS) {
-        struct id_index *index = &part->held[node].table->index;
-        if (first != index->count)
-            return refuse_ids(part, node, "must come in their order", error);
-        if (!id_index_add_new(index, values, term->length)) {
-            char why[64];
-            snprintf(why, sizeof why, "have %" PRId64 " twice",
-                     (int64_t)id_at(values, index->count - first));
-            return refuse_ids(part, node, why, error);
-        }
+    struct id_index *index = kind == ARRAY_IDS ? &part->held[node].table->index : nullptr;
+    if (index != nullptr && first != index->count)
+        return refuse_ids(part, node, "must come in their order", error);
+    /* First, because the index keeps the ids before one that it refuses. */
+    memcpy(array_data(round->results, node, kind) + first * size, values, term->length * size);
+    if (index != nullptr && !id_index_add_new(index, values, term->length)) {
+        char why[64];
+        snprintf(why, sizeof why, "have %" PRId64 " twice",
+                 (int64_t)id_at(values, index->count - first));
+        return refuse_ids(part, node, why, error);
     }
     part->held[node].awaits_init &= kind != ARRAY_WEIGHTS;
-    memcpy(array_data(round->results, node, kind) + first * size, values, term->length * size);
     part->loaded_bytes += term->length * size;
     return CODE_OK;
 }
@@ -133,6 +132,8 @@ enum code initial_take_push(struct core *core, struct push *push, struct error *
     struct part *part = push->part;
     struct round *round = round_open(part);
     part->loader_heard_ms = core->now_ms;
+    if (push->final && record_check_room(core, part, error) != CODE_OK) /* ids can come only once */
+        return error->code;
     if (!make_room(core, round))
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "there is no memory for the weights");
     for (uint32_t i = 0; i < push->n_terms; i++)
@@ -145,8 +146,6 @@ enum code initial_take_push(struct core *core, struct push *push, struct error *
             return refuse_ids(part, t->node, "are not complete", error);
         id_table_end_loading(t, round->results->data, part);
     }
-    if (record_check_room(core, part, error) != CODE_OK)
-        return error->code;
     if (round_new(core, part, round->number + 1, core->now_ms) == NULL)
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     part->loader = NULL;

@@ -283,6 +283,14 @@ class Stored(WeightsCase):
         self.restart()
         self.expect(self.conn.call("describe_job", job=job), NOT_FOUND)
 
+    def test_a_refused_piece_of_ids_leaves_a_job_that_can_be_restored(self):
+        job, ids = self.begin([node(F32, [0], rows=1, capacity=9, stored_rows=3)]), 4 << 24
+        self.load(job, [tensor(ids, [5, 6, 5], I64)], INVALID_ARGUMENT)
+        self.load(job, [tensor(ids, [7], I64)], first_element=2, final=True)
+        self.newest(job, [0])
+        self.restart()
+        self.assertEqual(exact.unpack(I64, bytes(self.newest(job, [ids]).body)), [5, 6, 7])
+
     def test_an_overflow_ends_the_pushes_and_keeps_the_weights(self):
         small = [node(F32, [1], name="a"), node(F32, [2], name="b")]
         large = [node(F32, [1], name="a"), node(F32, [100_000, 2], name="b", rows=1)]
