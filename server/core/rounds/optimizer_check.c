@@ -73,6 +73,15 @@ static enum code check_raw_ids(const struct node_spec *node, struct error *error
     return CODE_OK;
 }
 
+/* Then the limit of the weights' size does not limit the number of rows. */
+static bool has_empty_rows(const struct node_spec *node)
+{
+    for (size_t d = 1; d < node->ndim; d++)
+        if (node->shape[d] == 0)
+            return true;
+    return false;
+}
+
 static enum code check_held_node(const struct part_spec *spec, const struct node_spec *node,
                                  struct error *error)
 {
@@ -84,6 +93,8 @@ static enum code check_held_node(const struct part_spec *spec, const struct node
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "rowwise needs a table, and this node has no `rows`. Give that optimizer "
                          "only to the tables");
+    if (optimizer != nullptr && optimizer->rowwise && has_empty_rows(node))
+        return error_set(error, CODE_INVALID_ARGUMENT, "rowwise needs rows that have elements");
     if (node->rows == 0 && init != nullptr)
         return error_set(
             error, CODE_INVALID_ARGUMENT,

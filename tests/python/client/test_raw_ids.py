@@ -11,6 +11,7 @@ from gradfold import Node, Rows, Uniform, optim
 IDS = [-(2**63), -5, 0, 7, 2**63 - 1]
 VALUES = np.arange(10, dtype=np.float32).reshape(5, 2)
 BIAS = np.array([1, 2, 3], np.float32)
+ROWWISE = optim.Adagrad(rowwise=True)
 NODES = [Node("user", (None, 2)), Node("bias", (3,)), Node("item", (None,), "f64", capacity=3)]
 
 
@@ -171,6 +172,7 @@ def test_wrong_initial_rows_leave_no_job(client, name, initial, error, words):
         ((None, 2), {"init": Uniform(1, -1)}, gradfold.InvalidArgument, "init"),
         ((None, 2), {"init": Uniform(0, np.inf)}, gradfold.InvalidArgument, "init"),
         ((9, 2), {"init": Uniform(0, 1)}, gradfold.InvalidArgument, "table"),
+        ((2**62, 0), {"rows": 1, "optimizer": ROWWISE}, gradfold.InvalidArgument, "elements"),
     ],
 )
 def test_a_wrong_table_is_refused(client, name, shape, options, error, words):
