@@ -289,8 +289,11 @@ static void run(gf_client *client, size_t which)
     gf_error error;
     gf_code (*call)(gf_client * client, gf_error * error) =
         calls[which % (sizeof calls / sizeof *calls)];
-    /* gf_buffer_new() asks the server, too. */
-    const uint64_t most_ms = call == call_push_buffer ? 2 * CALL_MS : CALL_MS;
+    /* A refused push or pull asks whether its job is spread, and may then begin again.
+     * gf_buffer_new() asks the server, too. */
+    const bool is_transfer =
+        call == call_push || call == call_pull || call == call_both || call == call_view;
+    const uint64_t most_ms = (call == call_push_buffer ? 4 : is_transfer ? 3 : 1) * CALL_MS;
     memset(&error, 0xA5, sizeof error);
     uint64_t before_ms = fake_peer_passed_ms();
     gf_code code = call(client, &error);
