@@ -266,16 +266,16 @@ def test_all_stored_rows_come_back_on_the_gpu(client, name):
         assert_same({"t": pulled["t"].values}, {"t": values.flip(0)})
 
 
-@pytest.mark.skipif(not gpus.IS_REAL, reason="the stand-in for CUDA has no sparse tensors")
 @on_gpu
 def test_a_sparse_gradient_of_a_gpu_changes_its_rows(client, name):
-    embedding = torch.nn.Embedding(6, 2, sparse=True, device=DEVICE)
+    device = DEVICE if gpus.IS_REAL else "cpu"  # the stand-in for CUDA has no sparse tensors
+    embedding = torch.nn.Embedding(6, 2, sparse=True, device=device)
     job = client.create_job(name, [Node("t", (6, 2), rows=4)], 1, initial={})
-    embedding(torch.tensor([1, 4, 1], device=DEVICE)).sum().backward()
+    embedding(torch.tensor([1, 4, 1], device=device)).sum().backward()
     gradient = embedding.weight.grad
     for times, form in enumerate([gradient, gradient.to_dense().to_sparse()], 1):
         _, pulled = client.push_pull(job, None, 0, None, {"t": form})
-        assert_same(pulled.arrays, {"t": times * gradient.to_dense().cpu()})
+        assert torch.as_tensor(pulled["t"]).equal(times * gradient.to_dense())
 
 
 @on_gpu
