@@ -52,8 +52,8 @@ static void make_jobs(struct rig *rig)
     static const char *const names[] = {"a", "digits", "x.y_z-9"};
     static const uint64_t shape[] = {2, 3};
     static const struct node_spec nodes[] = {
-        {"w.1", DTYPE_F32, shape, 2, true, 0, false, false, ROUNDING_OFF, 0},
-        {"", DTYPE_I64, NULL, 0, false, 0, true, false, ROUNDING_OFF, 0}};
+        {"w.1", DTYPE_F32, shape, 2, true, 0, false, false, .rounding = ROUNDING_OFF},
+        {"", DTYPE_I64, NULL, 0, false, 0, true, false, .rounding = ROUNDING_OFF}};
     for (size_t i = 0; i < 3; i++) {
         const struct part_spec spec = {
             .job = names[i], .name = "", .nodes = nodes, .n_nodes = i, .rules = rig_rules(2)};

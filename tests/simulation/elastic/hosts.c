@@ -87,7 +87,7 @@ static void send_reply(const struct host *host, const struct reply *reply)
         tell("server %u refuses worker %u: %s", host->number, session->cable->process->number,
              reply->error.message);
     else if (reply->request == EVENT_DESCRIBE_JOB)
-        must(encode_nodes(&arena, &reply->part->tape, &parts));
+        must(encode_nodes(&arena, reply->part, &parts));
     send_header(session, &parts, body_bytes);
     if (body_bytes > 0)
         send_sums(session, reply->pull);

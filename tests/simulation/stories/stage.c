@@ -36,14 +36,14 @@ void stage_open(struct stage *s, FILE *out)
 {
     static const uint64_t shapes[STAGE_NODES][2] = {{4}, {2}, {3}, {12, 1024}};
     *s = (struct stage){.out = out};
-    s->nodes[W] =
-        (struct node_spec){"w", DTYPE_F32, shapes[W], 1, true, 0, false, false, ROUNDING_OFF, 0};
-    s->nodes[B] =
-        (struct node_spec){"b", DTYPE_I32, shapes[B], 1, true, 0, false, false, ROUNDING_OFF, 0};
-    s->nodes[FROZEN] = (struct node_spec){"frozen", DTYPE_F32, shapes[FROZEN], 1, false, 0,
-                                          false,    false,     ROUNDING_OFF,   0};
-    s->nodes[BIG] = (struct node_spec){"big", DTYPE_F32, shapes[BIG],  2, true, 0,
-                                       false, false,     ROUNDING_OFF, 0};
+    s->nodes[W] = (struct node_spec){
+        "w", DTYPE_F32, shapes[W], 1, true, 0, false, false, .rounding = ROUNDING_OFF};
+    s->nodes[B] = (struct node_spec){
+        "b", DTYPE_I32, shapes[B], 1, true, 0, false, false, .rounding = ROUNDING_OFF};
+    s->nodes[FROZEN] = (struct node_spec){"frozen", DTYPE_F32, shapes[FROZEN],          1, false, 0,
+                                          false,    false,     .rounding = ROUNDING_OFF};
+    s->nodes[BIG] = (struct node_spec){
+        "big", DTYPE_F32, shapes[BIG], 2, true, 0, false, false, .rounding = ROUNDING_OFF};
     s->spec = (struct part_spec){.job = "train",
                                  .name = "",
                                  .nodes = s->nodes,

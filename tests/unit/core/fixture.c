@@ -77,8 +77,8 @@ struct rig_reply *push_final(struct fixture *f, uint32_t worker)
 
 void take_memory(struct fixture *f, uint64_t left_bytes)
 {
-    static const struct node_spec node = {"frozen", DTYPE_F32, shape3,       1, false, 0,
-                                          false,    false,     ROUNDING_OFF, 0};
+    static const struct node_spec node = {
+        "frozen", DTYPE_F32, shape3, 1, false, 0, false, false, .rounding = ROUNDING_OFF};
     struct part_spec spec = {
         .job = "greedy", .name = "", .nodes = &node, .n_nodes = 1, .rules = rig_rules(2)};
     struct draft draft;

@@ -122,12 +122,12 @@ static void other_tensors_under_a_used_key_are_a_conflict(void **state)
     struct fixture *f = *state;
     push_w(f, 0, 5, 1, false);
     assert_code(push_w(f, 0, 5, 2, false), CODE_CONFLICT);
-    f->nodes[0] =
-        (struct node_spec){"big", DTYPE_F32, &shapes[0], 1, true, 0, false, false, ROUNDING_OFF, 0};
-    f->nodes[1] = (struct node_spec){"small", DTYPE_F32, &shapes[1],   1, true, 0,
-                                     false,   false,     ROUNDING_OFF, 0};
-    f->nodes[2] = (struct node_spec){"frozen", DTYPE_F32, &shapes[1],   1, false, 0,
-                                     false,    false,     ROUNDING_OFF, 0};
+    f->nodes[0] = (struct node_spec){
+        "big", DTYPE_F32, &shapes[0], 1, true, 0, false, false, .rounding = ROUNDING_OFF};
+    f->nodes[1] = (struct node_spec){
+        "small", DTYPE_F32, &shapes[1], 1, true, 0, false, false, .rounding = ROUNDING_OFF};
+    f->nodes[2] = (struct node_spec){
+        "frozen", DTYPE_F32, &shapes[1], 1, false, 0, false, false, .rounding = ROUNDING_OFF};
     f->spec.job = "big";
     rig_create(&f->rig, 0, &f->spec);
     assert_int_equal(push_big(f, body)->verdict, VERDICT_ACCEPTED);

@@ -138,8 +138,8 @@ static void one_seed(struct fixture *f, uint64_t seed)
     rng = seed;
     model = (struct model){.sequence = 0};
     struct core_config config = rig_config();
-    f->nodes[0] =
-        (struct node_spec){"n", DTYPE_I32, shape, 1, true, 0, false, false, ROUNDING_OFF, 0};
+    f->nodes[0] = (struct node_spec){
+        "n", DTYPE_I32, shape, 1, true, 0, false, false, .rounding = ROUNDING_OFF};
     f->spec.n_nodes = 1;
     f->spec.rules.world_size = WORLD;
     assert_true(rig_init(&f->rig, &config));

@@ -233,8 +233,8 @@ static void complete_nodes_need_no_more_staging_at_a_restart_than_before(void **
     static const float body[ELEMENTS];
     static struct node_spec nodes[CHUNKS];
     for (int i = 0; i < CHUNKS; i++)
-        nodes[i] =
-            (struct node_spec){"", DTYPE_F32, shape, 1, true, 1, false, false, ROUNDING_OFF, 0};
+        nodes[i] = (struct node_spec){
+            "", DTYPE_F32, shape, 1, true, 1, false, false, .rounding = ROUNDING_OFF};
     rig_create(&f->rig, 0,
                &(struct part_spec){.job = "state",
                                    .name = "",

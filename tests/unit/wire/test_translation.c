@@ -238,7 +238,7 @@ static void a_described_job_has_its_nodes(void **state)
     const Gradfold__V1__JobSpec *spec = f->encoded.response.describe_job->job->spec;
     assert_int_equal(spec->n_nodes, 0);
     const struct part *part = job_main_part(core_find_job(f->rig.core, "small"));
-    assert_true(encode_nodes(&f->arena, &part->tape, &f->encoded));
+    assert_true(encode_nodes(&f->arena, part, &f->encoded));
     uint8_t packed[256];
     size_t n = gradfold__v1__response__pack(&f->encoded.response, packed);
     Gradfold__V1__Response *response;
