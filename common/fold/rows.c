@@ -180,7 +180,7 @@ static bool is_alone(const struct row_fold *fold, const struct row_sum *sum)
 
 /* The usual case of sum_row(), without the fixed costs of a fold: doubles hold the sums exactly.
  * Returns false, and has written nothing, in other cases. */
-static bool sum_in_doubles(const struct row_fold *fold, const struct row_sum *sum, const void *old,
+static bool sum_in_doubles(const struct row_fold *fold, const struct row_sum *sum, bool adds,
                            void *out)
 {
     const struct kernels *kernels = kernels_chosen();
@@ -189,7 +189,7 @@ static bool sum_in_doubles(const struct row_fold *fold, const struct row_sum *su
     const size_t padded = (sum->width + CHUNK - 1) / CHUNK * CHUNK;
     double sums[FOLD_BLOCK];
     memset(sums, 0, padded * sizeof *sums);
-    if (old != nullptr && !kernels->add_row(sums, old, (double)sum->divisor, sum->width))
+    if (adds && !kernels->add_row(sums, out, (double)sum->divisor, sum->width))
         return false;
     for (const struct touch *touch = sum->first; touch != nullptr;
          touch = next_touch(fold, touch)) {
@@ -204,12 +204,12 @@ static bool sum_in_doubles(const struct row_fold *fold, const struct row_sum *su
     return true;
 }
 
-/* Writes the sum or mean, plus the old row unless that is nullptr. It may have infinities. */
-static void sum_row(struct row_fold *fold, const struct row_sum *sum, const void *old, void *out)
+/* Writes the sum or mean to `out`, or adds it. The result may have infinities. */
+static void sum_row(struct row_fold *fold, const struct row_sum *sum, bool adds, void *out)
 {
-    if (sum_in_doubles(fold, sum, old, out))
+    if (sum_in_doubles(fold, sum, adds, out))
         return;
-    size_t n = old == nullptr ? 0 : seeds_write(sum->rule, old, sum->divisor, fold->terms);
+    size_t n = adds ? seeds_write(sum->rule, out, sum->divisor, fold->terms) : 0;
     for (const struct touch *touch = sum->first; touch != nullptr;
          touch = next_touch(fold, touch)) {
         fold->terms[n] = *tensor_of(fold, touch);
@@ -223,7 +223,7 @@ static void sum_row(struct row_fold *fold, const struct row_sum *sum, const void
 static bool add_to_row(struct row_fold *fold, const struct row_sum *sum, void *row)
 {
     if (!is_alone(fold, sum))
-        sum_row(fold, sum, row, row);
+        sum_row(fold, sum, true, row);
     else if (add_floats(row, sum->first->values, sum->width))
         return true;
     return !seeds_saturate(sum->rule->dtype, row, sum->width);
@@ -236,7 +236,7 @@ static bool replace_row(struct row_fold *fold, struct row_sum sum, void *row)
         sum.divisor += tensor_of(fold, touch)->weight;
     if (sum.divisor > UINT32_MAX)
         return false;
-    sum_row(fold, &sum, nullptr, row);
+    sum_row(fold, &sum, false, row);
     return true;
 }
 
@@ -258,7 +258,7 @@ static bool fold_row(struct row_fold *fold, const struct row_sum *sum,
         return add_to_row(fold, sum, row->weights);
     if (is_alone(fold, sum))
         return formula_apply(formula, sum->first->values, row);
-    sum_row(fold, sum, nullptr, fold->gradient);
+    sum_row(fold, sum, false, fold->gradient);
     return formula_apply(formula, fold->gradient, row);
 }
 

@@ -79,7 +79,7 @@ static void plan_rows(struct part *part, bool has_spare)
         const uint64_t rows = t->index.count;
         const uint64_t roomy = least(rows + rows / SPARE_SHARE, id_table_capacity(part, t));
         if (rows > t->claimed && (rows > t->reserved || !has_spare))
-            id_table_reserve(part, t, has_spare ? roomy : rows);
+            arrays_reserve_rows(part, t, has_spare ? roomy : rows);
     }
     part->list_bytes += admission_bytes_of_size(part);
 }
@@ -91,7 +91,7 @@ static void forget_claims(struct part *part)
         if (t->index.count == t->claimed)
             continue;
         id_table_forget_claims(t);
-        id_table_reserve(part, t, t->claimed);
+        arrays_reserve_rows(part, t, t->claimed);
     }
     part->list_bytes += admission_bytes_of_size(part);
 }
@@ -172,7 +172,7 @@ void new_rows_end_restore(struct core *core, struct part *part)
 {
     part->list_bytes -= admission_bytes_of_size(part);
     for (struct id_table *t = part->id_tables; t < part->id_tables + part->n_id_tables; t++)
-        id_table_reserve(part, t, t->claimed);
+        arrays_reserve_rows(part, t, t->claimed);
     part->list_bytes += admission_bytes_of_size(part);
     memory_reserve(&core->memory, part, &part->reservation);
 }

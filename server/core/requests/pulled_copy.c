@@ -53,6 +53,7 @@ static bool is_small(const struct part *part, const struct pull_offer *ask)
 /* No server has MEMORY_BYTES_MAX, so larger sizes need not be exact. */
 static void set_rows(struct node *node, uint64_t n)
 {
+    must(node->shape != nullptr);
     uint64_t bytes;
     const bool fits = checked_mul(n, node->width * dtype_size(node->dtype), &bytes);
     node->bytes = fits ? least(bytes, MEMORY_BYTES_MAX) : MEMORY_BYTES_MAX;

@@ -21,6 +21,15 @@ uint64_t arrays_weights_offset(const struct part_spec *spec)
     return image_place(&end, 1);
 }
 
+void arrays_reserve_rows(struct part *part, struct id_table *table, uint64_t rows)
+{
+    const uint64_t more = rows - table->reserved; /* modulo 2^64 */
+    for (size_t k = 0; k < N_ROW_ARRAYS; k++)
+        part->model_bytes += more * array_of(part, table->node, ROW_ARRAYS[k]).row_bytes;
+    part->reserved_rows += more;
+    table->reserved = rows;
+}
+
 static void hold_node(struct part *part, uint32_t id, const struct node_spec *spec)
 {
     struct held_node *held = &part->held[id];
@@ -40,7 +49,7 @@ static void hold_node(struct part *part, uint32_t id, const struct node_spec *sp
     held->offsets[ARRAY_COUNT] = part->n_id_tables * sizeof(uint64_t);
     held->table = &part->id_tables[part->n_id_tables++];
     held->table->node = id;
-    id_table_reserve(part, held->table, spec->stored_rows);
+    arrays_reserve_rows(part, held->table, spec->stored_rows);
 }
 
 static void place_arrays(struct part *part, uint32_t id)

@@ -55,6 +55,9 @@ uint64_t arrays_weights_offset(const struct part_spec *spec);
 /* Sets part.held and the sizes, for a part with its tape. False: no memory. */
 MUST_USE bool arrays_build(struct part *part, const struct part_spec *spec);
 
+/* Sets table.reserved, and with it part.model_bytes and part.reserved_rows. */
+void arrays_reserve_rows(struct part *part, struct id_table *table, uint64_t rows);
+
 struct array array_of(const struct part *part, uint32_t node, enum array_kind kind);
 
 /* The same for any number that a client has sent in place of a node. */

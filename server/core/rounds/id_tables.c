@@ -26,15 +26,6 @@ void id_table_fit_capacity(struct part *part, const struct id_table *table)
         part->held[table->node].capacity = table->index.count;
 }
 
-void id_table_reserve(struct part *part, struct id_table *table, uint64_t rows)
-{
-    const uint64_t more = rows - table->reserved; /* modulo 2^64 */
-    for (size_t k = 0; k < N_ROW_ARRAYS; k++)
-        part->model_bytes += more * row_bytes(part, table, ROW_ARRAYS[k]);
-    part->reserved_rows += more;
-    table->reserved = rows;
-}
-
 /* -- Claiming -- */
 
 static bool make_room_for_id(struct id_table *table)
@@ -221,7 +212,7 @@ enum code id_tables_restore(struct part *part, unsigned char **image, uint64_t b
         const uint64_t rows = id_at(*image + part->held[t->node].offsets[ARRAY_COUNT], 0);
         if (rows > least(ID_INDEX_ROWS_MAX, bytes / sizeof(uint64_t)))
             return refuse_image(error);
-        id_table_reserve(part, t, rows);
+        arrays_reserve_rows(part, t, rows);
         if (!id_table_make_room(part, t) || !id_index_fit(&t->index, rows))
             return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
         if (!take_arrays(part, t, *image, bytes, &end) ||

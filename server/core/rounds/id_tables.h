@@ -35,9 +35,6 @@ uint64_t id_table_capacity(const struct part *part, const struct id_table *table
 /* A restart finds more rows than the capacity if a damaged log has lost the record of a growth. */
 void id_table_fit_capacity(struct part *part, const struct id_table *table);
 
-/* Sets table.reserved, and with it part.model_bytes and part.reserved_rows. */
-void id_table_reserve(struct part *part, struct id_table *table, uint64_t rows);
-
 /* Sets the row of each of n ids, and adds new ones to the index. Returns false if that would exceed
  * `most` rows, or there is no memory. */
 MUST_USE bool id_table_claim(struct id_table *table, const unsigned char *ids, uint64_t n,

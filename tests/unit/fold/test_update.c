@@ -143,7 +143,7 @@ static uint64_t train(const struct optimizer *optimizer, enum dtype dtype, size_
         for (uint64_t row = 0; row < ROWS; row++)
             fold_like_a_node(&pushes, &rule, &formula, &plain, row);
     }
-    assert_true(memcmp(&got, &expected, sizeof got) == 0);
+    assert_memory_equal(&got, &expected, sizeof got);
     return xxh3(&got, sizeof got, 0);
 }
 
