@@ -71,7 +71,8 @@ static void take_workers(struct part *part, struct part *larger)
 
 static void take_plan(struct part *part, const struct part *larger)
 {
-    part->rules = larger->rules;
+    part->rules.world_size = larger->rules.world_size; /* a fold may be reading the other rules */
+    part->rules.first_quorum_round = larger->rules.first_quorum_round;
     part->needs = larger->needs;
     part->planned_bytes = larger->planned_bytes;
     part->holds_pushes = larger->holds_pushes;
