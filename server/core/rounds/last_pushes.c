@@ -80,6 +80,18 @@ const struct last_push *last_pushes_find(const struct last_pushes *pushes, uint3
     return NULL;
 }
 
+static bool is_step(uint64_t sequence)
+{
+    return sequence >> 40 == FIRST_STEP_SEQUENCE >> 40;
+}
+
+bool last_pushes_have_later_step(const struct last_pushes *pushes, uint32_t worker,
+                                 uint64_t sequence)
+{
+    const uint64_t last = pushes->of_workers[worker].key.sequence;
+    return is_step(sequence) && is_step(last) && last > sequence;
+}
+
 /* A worker has one final push in a round, so its earlier pushes are in earlier rounds. */
 static bool is_later_than(const struct last_push *push, uint64_t round)
 {

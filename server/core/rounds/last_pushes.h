@@ -36,6 +36,14 @@ void last_pushes_note(struct last_pushes *pushes, uint64_t round,
 const struct last_push *last_pushes_find(const struct last_pushes *pushes, uint32_t worker,
                                          uint64_t sequence);
 
+/* The sequences from FIRST_STEP_SEQUENCE on, 2^40 in all, number the steps of a worker. */
+#define FIRST_STEP_SEQUENCE (UINT64_C(0x475246) << 40)
+
+/* True if the sequence is that of a step, and the worker has pushed a later step. A killed process's
+ * push can arrive after its successor has repeated that step, and after that key is forgotten. */
+bool last_pushes_have_later_step(const struct last_pushes *pushes, uint32_t worker,
+                                 uint64_t sequence);
+
 /* True if the client may have made a push as this worker, in this round or a later one, that is
  * forgotten. */
 bool last_pushes_may_lack(const struct last_pushes *pushes, uint32_t worker, uint32_t client,

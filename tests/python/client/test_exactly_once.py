@@ -287,3 +287,16 @@ def test_a_range_of_a_buffer_is_in_one_push_at_a_time(own_server):
             pushed.wait()
         client.push_async(job, 0, 0, 3, {"w": buffer[1:11]}, final=True).wait()
         assert weight(client, job) == 4
+
+
+def test_a_numbered_step_is_refused_after_the_server_has_forgotten_it(own_server):
+    first = 0x475246 << 40
+    with gradfold.connect(address_of(own_server)) as client:
+        job = create(client, "steps")
+        for step in range(10):
+            push(client, job, sequence=first + step)
+        own_server.restart()
+        with pytest.raises(gradfold.Conflict, match="a later step"):
+            push(client, job, sequence=first + 2)
+        push(client, job, sequence=2)  # other sequences have no order
+        assert weight(client, job) == 11
