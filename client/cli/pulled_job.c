@@ -28,7 +28,10 @@ static enum exit_status check_has_no_parts(const struct command_line *line, gf_c
                              "checkpoint yet",
                              job->name);
     const enum exit_status status = job_parts_read(line, client, "export job", job->name, &parts);
-    if (status == STATUS_DONE && (json_array_size(parts) > 1 || job->part[0] != '\0'))
+    size_t n_parts = 0; /* internal parts only coordinate the workers, so a backup needs none */
+    for (size_t i = 0; i < json_array_size(parts); i++)
+        n_parts += !json_is_true(json_object_get(json_array_get(parts, i), "internal"));
+    if (status == STATUS_DONE && (n_parts > 1 || job->part[0] != '\0'))
         return refuse_parts(job->name);
     return status;
 }

@@ -268,6 +268,14 @@ class Exports(Case):
         assert "sums of one round" in self.error("import", self.new, "a", status=FILE)
         assert self.new not in self.client.jobs()
 
+    def test_an_internal_part_is_left_out(self):
+        weights = {"w": np.ones(2, "f4")}
+        self.client.create_job(self.job, weights, 1, initial=weights)
+        self.client.create_job(Part(self.job, "marks"), [], 1, internal=True)
+        self.output("export", self.job, "a")
+        self.output("import", self.new, "a")
+        assert self.client.pull(self.new)["w"].tolist() == [1, 1]
+
     def test_parts_are_exported_and_imported_one_at_a_time(self):
         weights = [{"w": np.full(2, number, "f4")} for number in range(2)]
         for number, name in enumerate("ab"):
