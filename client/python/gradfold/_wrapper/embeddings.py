@@ -1,0 +1,101 @@
+"""A module whose tables exist only on the server."""
+
+import functools
+from collections.abc import Callable, Mapping
+
+import torch
+from torch import nn
+
+import gradfold
+from gradfold import optim
+
+Tensors = dict[str, torch.Tensor]
+
+
+class ServerEmbeddings(nn.Module):
+    """Embedding tables on the server, in which any int64 is an id.
+
+    The tables work once the model has a `ServerOptimizer`, or after `load_export()`. The module's
+    only parameter, `placeholder`, stands for them: it gives the vectors their device and dtype, and
+    `requires_grad_(False)` freezes the tables.
+
+    Args:
+        tables: The number of columns, by the name of each table.
+        capacity: The most rows that each table may store. Only stored rows take memory.
+        optimizer: An optimizer of `gradfold.optim` with a constant rate. By default, the tables
+            have the optimizer and the rate of the group that contains this module's parameter.
+        init: The first values of a row. By default, they are between -0.01 and 0.01.
+    """
+
+    def __init__(
+        self,
+        tables: Mapping[str, int],
+        *,
+        capacity: int | None = None,
+        optimizer: optim.Optimizer | None = None,
+        init: gradfold.Uniform | None = None,
+    ) -> None:
+        super().__init__()
+        if optimizer is not None and not hasattr(optimizer, "lr"):
+            raise TypeError(
+                f"cannot train tables with {type(optimizer).__name__}. Use SGD, Adagrad, Adam or "
+                "AdamW of gradfold.optim, such as gradfold.optim.Adagrad(lr=0.05)"
+            )
+        self.tables = dict(tables)
+        self.capacity = capacity
+        self.optimizer = optimizer
+        self.init = init or gradfold.Uniform(-0.01, 0.01)
+        self.placeholder = nn.Parameter(torch.zeros(1))
+        self._read_rows: Callable[[Tensors], Tensors] | None = None
+        self._gradients: list[tuple[str, torch.Tensor, torch.Tensor]] = []  # table, ids, values
+
+    def extra_repr(self) -> str:
+        return repr(self.tables)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def forward(self, ids: Mapping[str, torch.Tensor]) -> Tensors:
+        """Reads the rows of all given tables with one pull, which stores no row.
+
+        Args:
+            ids: Integers in any shape, by the name of a table.
+
+        Returns:
+            For each table, vectors with the shape of its ids and one more dimension.
+        """
+        if self._read_rows is None:
+            raise RuntimeError(
+                "cannot read the tables of ServerEmbeddings yet. Give the model to ServerOptimizer "
+                "or to load_export() first"
+            )
+        distinct, places = {}, {}
+        for table, given in ids.items():
+            if table not in self.tables:
+                raise KeyError(f"there is no table {table!r}, only {list(self.tables)}")
+            given = torch.as_tensor(given)
+            if given.is_floating_point() and given.numel() > 0:
+                raise TypeError(f"the ids of {table!r} are {given.dtype}, but must be integers")
+            distinct[table], places[table] = given.cpu().long().unique(return_inverse=True)
+        vectors = {}
+        for table, rows in self._read_rows(distinct).items():
+            if self.placeholder.requires_grad and torch.is_grad_enabled():
+                hook = functools.partial(self._add_gradient, table, distinct[table])
+                rows.requires_grad_().register_hook(hook)  # type: ignore[no-untyped-call]
+            device, dtype = self.placeholder.device, self.placeholder.dtype
+            vectors[table] = nn.functional.embedding(places[table].to(device), rows.to(device))
+            vectors[table] = vectors[table].to(dtype)
+        return vectors
+
+    def _add_gradient(self, table: str, ids: torch.Tensor, values: torch.Tensor) -> None:
+        if self.placeholder.grad is None:  # model.zero_grad() has discarded the earlier gradients
+            self._gradients.clear()
+            self.placeholder.grad = torch.zeros_like(self.placeholder)
+        self._gradients.append((table, ids, values))
+
+    def _gradient_rows(self) -> dict[str, gradfold.Rows]:
+        """Returns the gradients of each table. The server adds repeated rows."""
+        gradients = [] if self.placeholder.grad is None else self._gradients
+        rows = {}
+        for table in dict.fromkeys(name for name, _, _ in gradients):
+            ids, values = zip(*(entry[1:] for entry in gradients if entry[0] == table))
+            rows[table] = gradfold.Rows(torch.cat(ids), torch.cat(values))
+        return rows

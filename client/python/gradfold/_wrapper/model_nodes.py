@@ -1,0 +1,70 @@
+"""Which tensors of a model the server holds, and under which names."""
+
+import re
+from collections.abc import Mapping
+
+import torch
+from torch import nn
+
+from gradfold._training.weights import as_real, saved_buffers
+from gradfold._wrapper.embeddings import ServerEmbeddings, Tensors
+
+
+def node_name(path: str) -> str:
+    """A compiled model gets the names of the plain one. Other characters become `-` and a code."""
+    path = ".".join(part for part in path.split(".") if part not in ("", "_orig_mod"))
+    return re.sub(r"[^A-Za-z0-9._-]", lambda match: f"-{ord(match[0]):x}", path)
+
+
+def held_dtype(tensor: torch.Tensor) -> torch.dtype:
+    return torch.float64 if tensor.dtype.to_real() == torch.float64 else torch.float32
+
+
+def as_held(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns the values as the server holds them, without a copy if the dtype is the same."""
+    return as_real(tensor.detach().to_dense()).to(held_dtype(tensor))
+
+
+def _is_real_or_complex(tensor: torch.Tensor) -> bool:
+    return tensor.layout == torch.strided and (tensor.is_floating_point() or tensor.is_complex())
+
+
+class ModelNodes:
+    """Finds the weights, buffers and tables of a model. A tied weight has only its first name.
+
+    Attributes:
+        weights: By the name of the node, including frozen weights, except those of integers.
+        tables: For each ServerEmbeddings, the names of the nodes by those of its tables.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        if not isinstance(model, nn.Module):
+            raise TypeError(f"model must be a torch.nn.Module, not {type(model).__name__}")
+        self._model = model
+        self.tables = {
+            module: {table: node_name(f"{path}.{table}") for table in module.tables}
+            for path, module in model.named_modules()
+            if isinstance(module, ServerEmbeddings)
+        }
+        placeholders = {module.placeholder for module in self.tables}
+        self.weights: Tensors = {
+            node_name(path): weight
+            for path, weight in model.named_parameters()
+            if _is_real_or_complex(weight) and weight not in placeholders
+        }
+        self._buffer_paths = {
+            node_name(path): path
+            for path, buffer in saved_buffers(model).items()
+            if _is_real_or_complex(buffer) and as_held(buffer).isfinite().all()
+        }
+
+    def buffers(self) -> Tensors:
+        """Looks the buffers up again, because a forward pass may assign a new tensor to one."""
+        return {name: self._model.get_buffer(path) for name, path in self._buffer_paths.items()}
+
+
+@torch.no_grad()
+def load(tensors: Mapping[str, torch.Tensor], values: Mapping[str, torch.Tensor]) -> None:
+    """Copies held values to the tensors, which keep their device, dtype and order in memory."""
+    for name, tensor in tensors.items():
+        as_real(tensor).copy_(values[name])

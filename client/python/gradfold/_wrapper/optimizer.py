@@ -1,0 +1,285 @@
+"""The wrapper around an optimizer of torch.optim."""
+
+import math
+import os
+from typing import Any
+
+import torch
+from torch import nn
+
+import gradfold
+from gradfold import Node, optim
+from gradfold._wrapper import model_nodes, settings
+from gradfold._wrapper.embeddings import ServerEmbeddings, Tensors
+from gradfold._wrapper.model_nodes import ModelNodes, as_held, held_dtype
+from gradfold._wrapper.worker import Worker
+
+_DTYPE_NAMES = {torch.float32: "f32", torch.float64: "f64"}
+
+
+def _from_launcher(variables: tuple[str, ...], default: int) -> int:
+    return next((int(os.environ[name]) for name in variables if os.environ.get(name)), default)
+
+
+def _connect_tables(module: ServerEmbeddings, names: dict[str, str], worker: Worker) -> None:
+    def read_rows(ids: Tensors) -> Tensors:  # a function, which copy.deepcopy(model) shares
+        dtype = held_dtype(module.placeholder)
+        rows = {
+            table: torch.empty(len(ids[table]), module.tables[table], dtype=dtype, device="cpu")
+            for table in ids
+        }
+        if ids:
+            into = {names[table]: rows[table] for table in ids}
+            asked = {names[table]: ids[table] for table in ids}
+            worker.client.pull(worker.job, worker.version, into, rows=asked)
+        return rows
+
+    module._read_rows = read_rows
+
+
+class ServerOptimizer(torch.optim.Optimizer):
+    """Trains a model through the server, which holds the weights and runs the optimizer.
+
+    The constructor creates or continues the job, and loads the job's weights into the model.
+
+    Args:
+        optimizer: A new SGD, Adagrad, Adam or AdamW of `torch.optim`. It never makes a step.
+        model: The module that contains all weights of the optimizer, already on its device.
+        job: The name of the job.
+        client: By default, a client of $GRADFOLD_SERVER that waits without a time limit.
+        worker: The number of this worker. By default $RANK, $SLURM_PROCID, or 0.
+        world_size: The number of workers. By default $WORLD_SIZE, $SLURM_NTASKS, or 1.
+        quorum: The number of workers that a step waits for. By default all, and with 1 none.
+
+    Raises:
+        AlreadyExists: The job has a different model, optimizer or quorum.
+        TypeError: The server does not have this optimizer.
+        ValueError: The server lacks one of its options, or it has a weight outside the model.
+    """
+
+    # With this, GradScaler calls step() even after an overflow, so that no worker misses a round.
+    _step_supports_amp_scaling = True
+
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        model: nn.Module,
+        job: str,
+        *,
+        client: gradfold.Client | None = None,
+        worker: int | None = None,
+        world_size: int | None = None,
+        quorum: int | None = None,
+    ) -> None:
+        if worker is None:
+            worker = _from_launcher(("RANK", "SLURM_PROCID"), 0)
+        if world_size is None:
+            world_size = _from_launcher(("WORLD_SIZE", "SLURM_NTASKS"), 1)
+        if not 0 <= worker < world_size:
+            raise ValueError(f"worker is {worker}, but must be below world_size, {world_size}")
+        self._kind = settings.server_class(optimizer)
+        settings.refuse_state(optimizer.state)
+        super().__init__(optimizer.param_groups, optimizer.defaults)
+        self.param_groups = optimizer.param_groups  # so step() sees a change to either optimizer
+        self._nodes = ModelNodes(model)
+        self._settings = [settings.of_group(self._kind, group) for group in self.param_groups]
+        self._group_of = self._groups_of_weights()
+        weights = self._nodes.weights
+        self._trained = {name: weights[name] for name in weights if weights[name] in self._group_of}
+        if client is None:
+            client = gradfold.connect(connect_timeout=math.inf, call_timeout=math.inf)
+        tensors = weights | self._nodes.buffers()
+        initial = {name: as_held(tensor) for name, tensor in tensors.items()}
+        nodes = self._describe(initial)
+        self._worker = Worker(client, job, nodes, initial, worker, world_size, quorum or world_size)
+        for module, names in self._nodes.tables.items():
+            _connect_tables(module, names, self._worker)
+        targets = self._targets(tensors)
+        self._worker.load(targets, self._worker.job.version)
+        self._complete_pull(tensors, targets)
+
+    @property
+    def worker(self) -> int:
+        """The number of this worker."""
+        return self._worker.number
+
+    @property
+    def world_size(self) -> int:
+        """The number of workers when this one joined the job."""
+        return self._worker.job.world_size
+
+    @property
+    def version(self) -> int:
+        """The version of the job's weights that the model has."""
+        return self._worker.version
+
+    @property
+    def steps(self) -> int:
+        """The number of this worker's steps in that version, including those before a restart."""
+        return self._worker.steps
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def step(self, closure: None = None) -> None:
+        """Pushes the gradients and buffers, and loads a version that contains them.
+
+        Raises:
+            InvalidArgument: The job has ended, or this worker or one that it needs has finished.
+            NonFinite: A gradient or a buffer contains NaN or infinity. The step does not count.
+            ValueError: The script has changed a weight, or more of a group than its rate.
+        """
+        if closure is not None:
+            raise TypeError(
+                "cannot call a closure in step(), because the update runs on the server. Compute "
+                "the loss and call backward() first, and then step() without an argument"
+            )
+        self._check_groups()
+        self._check_weights()
+        buffers = self._nodes.buffers()
+        pushed = self._pushed(buffers)
+        tensors = self._trained | buffers
+        targets = self._targets(tensors)
+        self._worker.step(pushed, self._rates(), targets)
+        self._complete_pull(tensors, targets)
+        for module in self._nodes.tables:  # model.zero_grad(set_to_none=False) would keep them
+            module.zero_grad()
+
+    def finish(self) -> None:
+        """Records that this worker has made its last step. The job ends when all workers have.
+
+        It makes no version, and waits for nobody. The model and its tables can still be evaluated.
+        """
+        self._worker.finish()
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Resets the gradients, including those of the tables."""
+        super().zero_grad(set_to_none)
+        for module in self._nodes.tables:
+            module.zero_grad()
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Raises ValueError, because the job's groups are fixed."""
+        if hasattr(self, "_worker"):  # the base class adds the first groups
+            raise self._groups_have_changed()
+        super().add_param_group(param_group)
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Loads only the groups' rates. The job has the state, so `state_dict()` contains none."""
+        settings.refuse_state(state_dict["state"])
+        super().load_state_dict(state_dict)
+
+    # -- The nodes and their optimizers -----------------------------------------------------------
+
+    def _groups_of_weights(self) -> dict[torch.Tensor, int]:
+        groups = enumerate(self.param_groups)
+        return {weight: index for index, group in groups for weight in group["params"]}
+
+    def _describe(self, initial: Tensors) -> list[Node]:
+        known = {*self._nodes.weights.values(), *(m.placeholder for m in self._nodes.tables)}
+        for weight in self._group_of:
+            if weight.requires_grad and weight not in known:
+                raise ValueError(
+                    f"cannot train a weight of the shape {tuple(weight.shape)}: it is not in the "
+                    "model. Pass one module with all weights, such as nn.ModuleList([model, loss])"
+                )
+        optimizers = self._optimizers(self._settings)
+        nodes = []
+        for name, values in initial.items():
+            optimizer = optimizers.get(name, optim.Replace())
+            dtype, is_auxiliary = _DTYPE_NAMES[values.dtype], name not in optimizers
+            nodes.append(
+                Node(name, values.shape, dtype, auxiliary=is_auxiliary, optimizer=optimizer)
+            )
+        for module, names in self._nodes.tables.items():
+            dtype = _DTYPE_NAMES[held_dtype(module.placeholder)]
+            for table, name in names.items():
+                shape = None, module.tables[table]
+                options: dict[str, Any] = {"capacity": module.capacity, "init": module.init}
+                nodes.append(Node(name, shape, dtype, optimizer=optimizers[name], **options))
+        return nodes
+
+    def _optimizers(self, of_groups: list[optim.Optimizer]) -> dict[str, optim.Optimizer]:
+        """Returns the optimizer of each node that takes gradients."""
+        trained = self._trained.items()
+        optimizers = {name: of_groups[self._group_of[weight]] for name, weight in trained}
+        for module, names in self._nodes.tables.items():
+            if module.optimizer is None and module.placeholder not in self._group_of:
+                raise ValueError(
+                    f"cannot train the tables {list(names.values())}: they have no optimizer. Pass "
+                    "optimizer= to ServerEmbeddings, or add its parameters() to a group"
+                )
+            optimizer = module.optimizer or of_groups[self._group_of[module.placeholder]]
+            optimizers |= dict.fromkeys(names.values(), optimizer)
+        return optimizers
+
+    def _rates(self) -> dict[str, float]:
+        current = [settings.of_group(self._kind, group) for group in self.param_groups]
+        return {name: vars(used)["lr"] for name, used in self._optimizers(current).items()}
+
+    # -- Changes that would not reach the server --------------------------------------------------
+
+    def _groups_have_changed(self) -> ValueError:
+        return ValueError(
+            "cannot change the groups of a ServerOptimizer. Give it all weights at the start, and "
+            "set requires_grad=False for those that train only later"
+        )
+
+    def _check_groups(self) -> None:
+        has_same_count = len(self.param_groups) == len(self._settings)
+        if not has_same_count or self._groups_of_weights() != self._group_of:
+            raise self._groups_have_changed()
+        for group, first in zip(self.param_groups, self._settings):
+            current = settings.of_group(self._kind, group)
+            if settings.differ(first, current):
+                raise ValueError(
+                    f"cannot change {first} to {current}: only the learning rate may change. Give "
+                    f"OneCycleLR and CyclicLR cycle_momentum=False, or use {settings.USE_STEPS}"
+                )
+
+    def _check_weights(self) -> None:
+        for name, weight in self._nodes.weights.items():
+            if weight._version != self._writes[name]:
+                raise ValueError(
+                    f"cannot make a step: the script has changed the weight {name!r}, but only the "
+                    "server can. Load weights before you create the ServerOptimizer, evaluate "
+                    "other weights in a copy of the model, and give each optimizer its own module"
+                )
+
+    # -- Push and pull ----------------------------------------------------------------------------
+
+    def _pushed(self, buffers: Tensors) -> dict[str, Any]:
+        # GradScaler.step() sets these two. There is no scale if the script has called unscale_().
+        overflowed, scale = getattr(self, "found_inf", None), getattr(self, "grad_scale", None)
+        if overflowed is not None and self._nodes.tables:
+            raise ValueError(
+                "cannot use a GradScaler with ServerEmbeddings, whose gradients it would leave "
+                "scaled. Use autocast with bfloat16, which needs no scaler"
+            )
+        if overflowed:  # the buffers may have overflowed, too
+            return {}
+        pushed: dict[str, Any] = {name: as_held(buffer).clone() for name, buffer in buffers.items()}
+        for name, weight in self._trained.items():
+            if weight.grad is not None:
+                gradient = as_held(weight.grad)
+                pushed[name] = gradient if scale is None else gradient / scale.to(gradient.device)
+        for module, names in self._nodes.tables.items():
+            pushed |= {names[table]: rows for table, rows in module._gradient_rows().items()}
+        return pushed
+
+    def _targets(self, tensors: Tensors) -> Tensors:
+        """Returns the memory for a pull, which is the tensor's own if it has the held form."""
+        targets = {}
+        for name, tensor in tensors.items():
+            dtype = held_dtype(tensor)
+            if tensor.dtype == dtype and tensor.is_contiguous():
+                targets[name] = tensor
+            else:
+                shape = (*tensor.shape, 2) if tensor.is_complex() else tensor.shape
+                targets[name] = torch.empty(shape, dtype=dtype, device="cpu")
+        return targets
+
+    def _complete_pull(self, tensors: Tensors, targets: Tensors) -> None:
+        copied = {name: tensor for name, tensor in tensors.items() if tensor is not targets[name]}
+        model_nodes.load(copied, targets)
+        # As after a local step, autograd then refuses a graph that has the earlier values.
+        torch.autograd.graph.increment_version(list(tensors.values()))
+        self._writes = {name: weight._version for name, weight in self._nodes.weights.items()}
