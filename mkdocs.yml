@@ -47,6 +47,7 @@ nav:
       - push-pull.md
       - weights.md
       - tables.md
+      - optimizer.md
       - federated.md
       - spread.md
       - backups.md

@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 import gradfold
+from _gradfold_startup import patches
 from gradfold import Node, optim
 from gradfold._wrapper import model_nodes, settings
 from gradfold._wrapper.embeddings import ServerEmbeddings, Tensors
@@ -71,6 +72,7 @@ class ServerOptimizer(torch.optim.Optimizer):
         world_size: int | None = None,
         quorum: int | None = None,
     ) -> None:
+        patches.SERVER_OPTIMIZER.require()
         if worker is None:
             worker = _from_launcher(("RANK", "SLURM_PROCID"), 0)
         if world_size is None:
