@@ -17,6 +17,7 @@ package wordnet-base. The example also needs PyTorch and safetensors.
 """
 
 import argparse
+import functools
 import hashlib
 import re
 from pathlib import Path
@@ -49,15 +50,20 @@ class Recommender(nn.Module):
         return self.tower(torch.cat([topic * keyword, category * keyword], 1))[:, 0]
 
 
+@functools.cache
+def id_of(word: str) -> int:
+    return int.from_bytes(hashlib.sha256(word.encode()).digest()[:8], signed=True)
+
+
 def read_pairs() -> tuple[np.ndarray, np.ndarray]:
     """Returns the ids for the training and for the test, with a line for each keyword."""
-    pattern = r"(?m)^\d+ (\d+) n .*? @i? (\d+) .*? \| (.*)"
+    pattern = r"\n\d+ (\d+) n [^@\n]*@i? (\d+) [^|]*\| (.*)"
     entries = re.findall(pattern, NOUNS.read_text("utf-8"))
     np.random.default_rng(0).shuffle(entries)
     pairs = [
-        (int(topic), int(category), int.from_bytes(hashlib.sha256(word).digest()[:8], signed=True))
+        (int(topic), int(category), id_of(word))
         for topic, category, definition in entries
-        for word in re.findall(b"[a-z]{5,}", definition.encode())
+        for word in re.findall("[a-z]{5,}", definition)
     ]
     return np.array(pairs[TEST_PAIRS:]), np.array(pairs[:TEST_PAIRS])
 
@@ -77,7 +83,7 @@ def loss_of(model: nn.Module, ids: torch.Tensor, labels: torch.Tensor) -> torch.
 
 
 @torch.no_grad()
-def test_auc(model: nn.Module, test: np.ndarray) -> float:
+def auc_of(model: nn.Module, test: np.ndarray) -> float:
     """How often a right keyword has a higher score than a random one."""
     ids, labels = draw_batch(test, [0], TEST_PAIRS)
     scores = model.eval()(ids)
@@ -116,7 +122,7 @@ def main() -> None:
         load_export(model, options.serve)
     else:
         train(model, training, options)
-    print(f"test AUC {test_auc(model, test):.4f}")
+    print(f"test AUC {auc_of(model, test):.4f}")
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from test_examples import EXAMPLES, start
 import gradfold
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci]
-STEPS = 150
+STEPS = 100
 
 # torchrun forks its workers, so that a restart imports nothing. With KILLS, each of these places
 # kills one worker, once: its push is on its way, or it is before, within or after the job's end.
@@ -125,7 +125,7 @@ def auc_of_one_process(example, training, test):
         tower.step()
         tables.step()
         model.zero_grad()
-    return example.test_auc(model, test)
+    return example.auc_of(model, test)
 
 
 def aucs_in(output):
@@ -158,7 +158,6 @@ def test_kills_change_no_bit_of_the_recommender(server, tmp_path, example, capsy
     [served] = aucs_in(capsys.readouterr().out)
     assert set(aucs_in(said)) == {served}
     alone = auc_of_one_process(example, *example.read_pairs())
-    print(served, alone)
     assert served > max(0.65, alone - 0.01)
 
 

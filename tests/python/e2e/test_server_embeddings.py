@@ -12,7 +12,7 @@ from torch import nn
 from torch.optim import SGD, Adagrad, AdamW
 
 import gradfold
-from gradfold.torch import ServerEmbeddings, load_export
+from gradfold.torch import ServerEmbeddings, ServerOptimizer, load_export
 
 # ruff: noqa: F811
 
@@ -128,7 +128,8 @@ def test_an_export_is_served_with_the_bits_of_the_server(
     model, served = Clicks(init=init).to(dtype), Clicks(init=init if options else None).to(dtype)
     optimizer = wrap(model, AdamW(model.parameters(), 0.1))
     for _ in range(3):
-        model(*batch()).backward()
+        trained, items = batch()
+        model(trained, items).backward()
         optimizer.step()
     optimizer.finish()
     path = tmp_path / "model.safetensors"
@@ -141,6 +142,12 @@ def test_an_export_is_served_with_the_bits_of_the_server(
     ):
         torch.testing.assert_close(call(served), call(model), rtol=0, atol=0)
     assert served.tied.weight is served.first.weight
+
+    with gradfold.connect(address) as client:  # a new job begins with the loaded rows
+        ServerOptimizer(SGD(served.parameters()), served, f"{name}-further", client=client)
+        torch.testing.assert_close(
+            served.tables({"user": trained}), model.tables({"user": trained})
+        )
 
     untied, smaller = Clicks(), Clicks()
     untied.tied = nn.Linear(3, 3)

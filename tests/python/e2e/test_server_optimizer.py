@@ -63,6 +63,8 @@ class Awkward(nn.Module):
         self.late = nn.Linear(4, 4).requires_grad_(False)
         self.rare = nn.ModuleDict({"only worker/1": nn.Linear(4, 4)})
         self.phase = nn.Parameter(torch.randn(4, dtype=torch.complex64))
+        self.empty = nn.Parameter(torch.zeros(0, 3))
+        self.mask = nn.Parameter(torch.tensor(-torch.inf), requires_grad=False)
         self.first, self.tied = nn.Linear(4, 4), nn.Linear(4, 4)
         self.tied.weight = self.first.weight
 
@@ -127,6 +129,14 @@ def test_autocast_and_compile_work_and_keep_the_names(wrap):
             optimizer.zero_grad()
     torch.testing.assert_close(model.state_dict(), alone.state_dict())
     assert wrap(alone).steps == 3
+
+
+def test_sparse_gradients_of_a_plain_embedding_count(wrap):
+    model = nn.Embedding.from_pretrained(torch.zeros(3, 1), freeze=False, sparse=True)
+    optimizer = wrap(model)
+    model(torch.tensor([2, 0, 2])).sum().backward()
+    optimizer.step()
+    assert model.weight.tolist() == [[-1], [0], [-2]]
 
 
 def test_the_server_keeps_changes_that_16_bits_would_lose(wrap):

@@ -6,8 +6,9 @@ from collections.abc import Callable, Mapping
 import torch
 from torch import nn
 
-import gradfold
 from gradfold import optim
+from gradfold._client.optimizers import Uniform
+from gradfold._client.rows import Rows
 
 Tensors = dict[str, torch.Tensor]
 
@@ -33,7 +34,7 @@ class ServerEmbeddings(nn.Module):
         *,
         capacity: int | None = None,
         optimizer: optim.Optimizer | None = None,
-        init: gradfold.Uniform | None = None,
+        init: Uniform | None = None,
     ) -> None:
         super().__init__()
         if optimizer is not None and not hasattr(optimizer, "lr"):
@@ -44,9 +45,10 @@ class ServerEmbeddings(nn.Module):
         self.tables = dict(tables)
         self.capacity = capacity
         self.optimizer = optimizer
-        self.init = init or gradfold.Uniform(-0.01, 0.01)
+        self.init = init or Uniform(-0.01, 0.01)
         self.placeholder = nn.Parameter(torch.zeros(1))
         self._read_rows: Callable[[Tensors], Tensors] | None = None
+        self._loaded: dict[str, Rows] = {}  # by load_export(). A new job begins with these rows
         self._gradients: list[tuple[str, torch.Tensor, torch.Tensor]] = []  # table, ids, values
 
     def extra_repr(self) -> str:
@@ -74,7 +76,7 @@ class ServerEmbeddings(nn.Module):
             given = torch.as_tensor(given)
             if given.is_floating_point() and given.numel() > 0:
                 raise TypeError(f"the ids of {table!r} are {given.dtype}, but must be integers")
-            distinct[table], places[table] = given.cpu().long().unique(return_inverse=True)
+            distinct[table], places[table] = torch.unique(given.cpu().long(), return_inverse=True)
         vectors = {}
         for table, rows in self._read_rows(distinct).items():
             if self.placeholder.requires_grad and torch.is_grad_enabled():
@@ -91,11 +93,11 @@ class ServerEmbeddings(nn.Module):
             self.placeholder.grad = torch.zeros_like(self.placeholder)
         self._gradients.append((table, ids, values))
 
-    def _gradient_rows(self) -> dict[str, gradfold.Rows]:
+    def _gradient_rows(self) -> dict[str, Rows]:
         """Returns the gradients of each table. The server adds repeated rows."""
         gradients = [] if self.placeholder.grad is None else self._gradients
         rows = {}
         for table in dict.fromkeys(name for name, _, _ in gradients):
             ids, values = zip(*(entry[1:] for entry in gradients if entry[0] == table))
-            rows[table] = gradfold.Rows(torch.cat(ids), torch.cat(values))
+            rows[table] = Rows(torch.cat(ids), torch.cat(values))
         return rows

@@ -10,7 +10,8 @@ import xxhash
 from numpy.typing import NDArray
 from torch import nn
 
-import gradfold
+from gradfold._client.optimizers import Uniform
+from gradfold._client.rows import Rows
 from gradfold._training.weights import as_real
 from gradfold._wrapper import model_nodes
 from gradfold._wrapper.embeddings import ServerEmbeddings, Tensors
@@ -22,7 +23,7 @@ def _mixed(words: NDArray[np.uint32]) -> NDArray[np.uint32]:
     return words ^ words >> 16
 
 
-def _first_values(name: str, init: gradfold.Uniform, ids: torch.Tensor, width: int) -> torch.Tensor:
+def _first_values(name: str, init: Uniform, ids: torch.Tensor, width: int) -> torch.Tensor:
     """The formula of uniform_fill() in common/fold/update.c, which the stored format fixes."""
     name_key = xxhash.xxh3_64_intdigest(name.encode(), seed=init.seed)
     keys = ids.numpy().view(np.uint64)[:, None] + np.uint64(name_key)
@@ -37,7 +38,7 @@ def _first_values(name: str, init: gradfold.Uniform, ids: torch.Tensor, width: i
 @dataclass
 class _Table:
     name: str  # of the node
-    init: gradfold.Uniform
+    init: Uniform
     ids: torch.Tensor  # ascending
     places: torch.Tensor  # the index in `values` for each of the ids
     values: torch.Tensor
@@ -83,7 +84,7 @@ def _read_table(module: ServerEmbeddings, name: str, saved: Tensors, job: str) -
     for node in json.loads(job).get("nodes", ()):
         if node.get("name") == name and "init" in node:
             low, high, seed = (node["init"][key] for key in ("low", "high", "seed"))
-            init = gradfold.Uniform(low, high, int(seed))
+            init = Uniform(low, high, int(seed))
     ids, places = saved[f"{name}.ids"].sort()
     return _Table(name, init, ids, places, saved[name])
 
@@ -91,8 +92,8 @@ def _read_table(module: ServerEmbeddings, name: str, saved: Tensors, job: str) -
 def load_export(model: nn.Module, path: str | os.PathLike[str]) -> None:
     """Fills a model from an export of its job, so that it needs no server.
 
-    The tables of `ServerEmbeddings` are then in the host's memory, and do not train. An id that
-    they lack gets the values that the server would give.
+    The tables of `ServerEmbeddings` are then in the host's memory. An id that they lack gets the
+    values that the server would give. A `ServerOptimizer` can train the model further in a new job.
 
     Args:
         model: Built as for `ServerOptimizer`.
@@ -118,4 +119,6 @@ def load_export(model: nn.Module, path: str | os.PathLike[str]) -> None:
     for module, names in nodes.tables.items():
         tables = {table: _read_table(module, name, saved, job) for table, name in names.items()}
         module._read_rows = _Tables(tables)
-        module.requires_grad_(False)
+        module._loaded = {
+            table: Rows(saved[f"{name}.ids"], saved[name]) for table, name in names.items()
+        }

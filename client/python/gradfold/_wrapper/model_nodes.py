@@ -25,15 +25,18 @@ def as_held(tensor: torch.Tensor) -> torch.Tensor:
     return as_real(tensor.detach().to_dense()).to(held_dtype(tensor))
 
 
-def _is_real_or_complex(tensor: torch.Tensor) -> bool:
-    return tensor.layout == torch.strided and (tensor.is_floating_point() or tensor.is_complex())
+def _can_be_held(tensor: torch.Tensor) -> bool:
+    """False for counters, quantized weights, and masks with infinities."""
+    if tensor.layout != torch.strided or not (tensor.is_floating_point() or tensor.is_complex()):
+        return False
+    return tensor.requires_grad or bool(as_held(tensor).isfinite().all())
 
 
 class ModelNodes:
     """Finds the weights, buffers and tables of a model. A tied weight has only its first name.
 
     Attributes:
-        weights: By the name of the node, including frozen weights, except those of integers.
+        weights: By the name of the node, including frozen weights.
         tables: For each ServerEmbeddings, the names of the nodes by those of its tables.
     """
 
@@ -50,12 +53,12 @@ class ModelNodes:
         self.weights: Tensors = {
             node_name(path): weight
             for path, weight in model.named_parameters()
-            if _is_real_or_complex(weight) and weight not in placeholders
+            if _can_be_held(weight) and weight not in placeholders
         }
         self._buffer_paths = {
             node_name(path): path
             for path, buffer in saved_buffers(model).items()
-            if _is_real_or_complex(buffer) and as_held(buffer).isfinite().all()
+            if _can_be_held(buffer)
         }
 
     def buffers(self) -> Tensors:

@@ -2,16 +2,18 @@
 
 import math
 import os
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, Self
 
 import torch
 from torch import nn
 
-import gradfold
 from _gradfold_startup import patches
-from gradfold import Node, optim
+from gradfold import optim
+from gradfold._client.client import Client, connect
+from gradfold._client.job import Node
 from gradfold._wrapper import model_nodes, settings
-from gradfold._wrapper.embeddings import ServerEmbeddings, Tensors
+from gradfold._wrapper.embeddings import Tensors
 from gradfold._wrapper.model_nodes import ModelNodes, as_held, held_dtype
 from gradfold._wrapper.worker import Worker
 
@@ -22,20 +24,26 @@ def _from_launcher(variables: tuple[str, ...], default: int) -> int:
     return next((int(os.environ[name]) for name in variables if os.environ.get(name)), default)
 
 
-def _connect_tables(module: ServerEmbeddings, names: dict[str, str], worker: Worker) -> None:
-    def read_rows(ids: Tensors) -> Tensors:  # a function, which copy.deepcopy(model) shares
-        dtype = held_dtype(module.placeholder)
-        rows = {
-            table: torch.empty(len(ids[table]), module.tables[table], dtype=dtype, device="cpu")
-            for table in ids
-        }
+@dataclass
+class _ServerTables:
+    """Reads the rows of one ServerEmbeddings."""
+
+    worker: Worker
+    nodes: dict[str, Node]  # by the name of the table
+
+    def __call__(self, ids: Tensors) -> Tensors:
+        rows, into, asked = {}, {}, {}
+        for table, own_ids in ids.items():
+            node = self.nodes[table]
+            dtype = torch.float64 if node.dtype == "f64" else torch.float32
+            rows[table] = torch.empty(len(own_ids), node.shape[1], dtype=dtype, device="cpu")
+            into[node.name], asked[node.name] = rows[table], own_ids
         if ids:
-            into = {names[table]: rows[table] for table in ids}
-            asked = {names[table]: ids[table] for table in ids}
-            worker.client.pull(worker.job, worker.version, into, rows=asked)
+            self.worker.client.pull(self.worker.job, self.worker.version, into, rows=asked)
         return rows
 
-    module._read_rows = read_rows
+    def __deepcopy__(self, _memo: object) -> Self:
+        return self  # a copy of the model reads the same tables
 
 
 class ServerOptimizer(torch.optim.Optimizer):
@@ -67,7 +75,7 @@ class ServerOptimizer(torch.optim.Optimizer):
         model: nn.Module,
         job: str,
         *,
-        client: gradfold.Client | None = None,
+        client: Client | None = None,
         worker: int | None = None,
         world_size: int | None = None,
         quorum: int | None = None,
@@ -89,13 +97,16 @@ class ServerOptimizer(torch.optim.Optimizer):
         weights = self._nodes.weights
         self._trained = {name: weights[name] for name in weights if weights[name] in self._group_of}
         if client is None:
-            client = gradfold.connect(connect_timeout=math.inf, call_timeout=math.inf)
+            client = connect(connect_timeout=math.inf, call_timeout=math.inf)
         tensors = weights | self._nodes.buffers()
-        initial = {name: as_held(tensor) for name, tensor in tensors.items()}
+        initial: dict[str, Any] = {name: as_held(tensor) for name, tensor in tensors.items()}
         nodes = self._describe(initial)
+        for module, names in self._nodes.tables.items():
+            initial |= {names[table]: rows for table, rows in module._loaded.items()}
         self._worker = Worker(client, job, nodes, initial, worker, world_size, quorum or world_size)
         for module, names in self._nodes.tables.items():
-            _connect_tables(module, names, self._worker)
+            tables = {table: self._worker.job.node(name) for table, name in names.items()}
+            module._read_rows, module._loaded = _ServerTables(self._worker, tables), {}
         targets = self._targets(tensors)
         self._worker.load(targets, self._worker.job.version)
         self._complete_pull(tensors, targets)

@@ -17,8 +17,11 @@ from typing import Any
 
 import numpy as np
 
-import gradfold
-from gradfold import Node, optim
+from gradfold import errors, optim
+from gradfold._client.client import Client
+from gradfold._client.job import Job, Node, Part
+from gradfold._client.operation import Operation, wait_any
+from gradfold._client.rows import Rows
 from gradfold._wrapper import settings
 from gradfold._wrapper.embeddings import Tensors
 
@@ -41,12 +44,12 @@ def _difference(own: Node | None, held: Node | None) -> str | None:
     return None
 
 
-def _nodes_to_continue(job: gradfold.Job, nodes: Sequence[Node]) -> list[Node]:
+def _nodes_to_continue(job: Job, nodes: Sequence[Node]) -> list[Node]:
     """Returns the nodes in the job's order and with its rates, or refuses a different model."""
     own, held = {node.name: node for node in nodes}, {node.name: node for node in job.nodes}
     for name in own | held:
         if difference := _difference(own.get(name), held.get(name)):
-            raise gradfold.AlreadyExists(
+            raise errors.AlreadyExists(
                 f"cannot continue job {job.name!r}: {name!r} {difference}. Use the job's model and "
                 f"optimizer, or another job, or run `gradfoldctl delete {job.name}`"
             )
@@ -58,10 +61,10 @@ class Worker:
 
     def __init__(
         self,
-        client: gradfold.Client,
+        client: Client,
         name: str,
         nodes: Sequence[Node],
-        initial: Tensors,
+        initial: Mapping[str, Any],
         number: int,
         world_size: int,
         quorum: int,
@@ -72,11 +75,11 @@ class Worker:
         nodes = [*nodes, STEPS]
         try:
             self.job = client.create_job(name, nodes, world_size, quorum=quorum, initial=initial)
-        except gradfold.AlreadyExists:  # only the rates may differ, or the job has ended
+        except errors.AlreadyExists:  # only the rates may differ, or the job has ended
             self.job = client.describe(name)
             nodes = _nodes_to_continue(self.job, nodes)
             if self.job.quorum != quorum or (quorum > 1 and self.job.world_size != world_size):
-                raise gradfold.AlreadyExists(
+                raise errors.AlreadyExists(
                     f"cannot continue job {name!r} with {world_size} workers and a quorum of "
                     f"{quorum}: it has {self.job.world_size} and {self.job.quorum}. Change these "
                     "with `gradfoldctl export` and `gradfoldctl import`, or use another job"
@@ -92,7 +95,7 @@ class Worker:
                     retain_rounds=self.job.retain_rounds,
                     durability=self.job.durability,
                 )
-            except gradfold.AlreadyExists:
+            except errors.AlreadyExists:
                 self._has_ended = True
         self._has_finished = number in self._finished_workers()
 
@@ -107,13 +110,13 @@ class Worker:
         """Pushes the next step, and pulls a version that contains it."""
         if self._has_ended or self._has_finished:
             reason = "it has ended" if self._has_ended else f"worker {self.number} has finished"
-            raise gradfold.InvalidArgument(
+            raise errors.InvalidArgument(
                 f"cannot make a step in job {self.job.name!r}: {reason}. To train further, run "
                 "`gradfoldctl export`, and import the file under a new name"
             )
         steps = self.steps + 1
         is_synchronous = self.job.quorum == self.job.world_size > 1
-        pushed = {**tensors, STEPS.name: gradfold.Rows([self.number], np.ones((1, 1)))}
+        pushed = {**tensors, STEPS.name: Rows([self.number], np.ones((1, 1)))}
         place = self.version + 1 if is_synchronous else None
         sequence = _FIRST_STEP_SEQUENCE + steps
         try:
@@ -126,7 +129,7 @@ class Worker:
                 self.client.push(
                     self.job, place, self.number, sequence, pushed, final=True, lr=rates
                 )
-        except gradfold.Conflict:
+        except errors.Conflict:
             logger.info("gradfold keeps the push of step %d from before the restart", steps)
         while self.steps < steps:
             self.load(into, self.version + 1)
@@ -136,7 +139,7 @@ class Worker:
             return
         world_size = self.client.describe(self.job).world_size  # it may have grown
         if not self._has_finished:
-            part = gradfold.Part(self.job.name, f"{_FINISHED}{world_size}")
+            part = Part(self.job.name, f"{_FINISHED}{world_size}")
             marks = self.client.create_job(
                 part, [], world_size, internal=True, job_id=self.job.job_id
             )
@@ -149,16 +152,16 @@ class Worker:
         finished: set[int] = set()
         for name in self.client.parts(self.job):
             if name.startswith(_FINISHED):
-                marks = self.client.describe(gradfold.Part(self.job.name, name))
+                marks = self.client.describe(Part(self.job.name, name))
                 finished.update(marks.rounds[0].final_workers)
         return finished
 
-    def _wait[Result](self, operation: gradfold.Operation[Result]) -> Result:
+    def _wait[Result](self, operation: Operation[Result]) -> Result:
         warning_time = time.monotonic() + _WARNING_SECONDS
         try:
             while not operation.done:
                 try:
-                    gradfold.wait_any([operation], _CHECK_SECONDS)
+                    wait_any([operation], _CHECK_SECONDS)
                 except TimeoutError:
                     missing = self._missing_workers()
                     if missing and time.monotonic() > warning_time:
@@ -179,7 +182,7 @@ class Worker:
         missing = set(range(self.job.world_size)) - set(open_round.final_workers)
         if self.job.world_size - len(missing & finished) < self.job.quorum:
             names = ", ".join(f"worker {number}" for number in sorted(missing & finished))
-            raise gradfold.InvalidArgument(
+            raise errors.InvalidArgument(
                 f"cannot complete round {open_round.round} of job {self.job.name!r}: it needs "
                 f"{names}, which has finished. Give all workers the same number of steps, or use "
                 "quorum=1"
