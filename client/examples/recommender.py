@@ -31,7 +31,7 @@ from gradfold.torch import ServerEmbeddings, ServerOptimizer, load_export
 
 NOUNS = Path("/usr/share/wordnet/data.noun")
 FEATURES = "topic", "category", "keyword"
-WIDTH, BATCH, TEST_PAIRS = 16, 1024, 20_000
+WIDTH, BATCH, TEST_PAIRS = 16, 512, 10_000
 TOWER_RATE, TABLE_RATE = 0.01, 0.05
 
 
@@ -55,10 +55,10 @@ def id_of(word: str) -> int:
     return int.from_bytes(hashlib.sha256(word.encode()).digest()[:8], signed=True)
 
 
-def read_pairs() -> tuple[np.ndarray, np.ndarray]:
+def read_pairs(nouns: Path) -> tuple[np.ndarray, np.ndarray]:
     """Returns the ids for the training and for the test, with a line for each keyword."""
     pattern = r"\n\d+ (\d+) n [^@\n]*@i? (\d+) [^|]*\| (.*)"
-    entries = re.findall(pattern, NOUNS.read_text("utf-8"))
+    entries = re.findall(pattern, nouns.read_text("utf-8"))
     np.random.default_rng(0).shuffle(entries)
     pairs = [
         (int(topic), int(category), id_of(word))
@@ -111,12 +111,13 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=500, help="of each worker")
     parser.add_argument("--quorum", type=int, help="with 1, no worker waits for another")
     parser.add_argument("--serve", metavar="FILE", help="test an export, without a server")
+    parser.add_argument("--nouns", type=Path, default=NOUNS, help="WordNet's file data.noun")
     options = parser.parse_args()
-    if not NOUNS.exists():
-        parser.error(f"cannot find '{NOUNS}'. Install it with: apt install wordnet-base")
+    if not options.nouns.exists():
+        parser.error(f"cannot find '{options.nouns}'. Install it with: apt install wordnet-base")
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    training, test = read_pairs()
+    training, test = read_pairs(options.nouns)
     model = Recommender()
     if options.serve:
         load_export(model, options.serve)

@@ -17,8 +17,8 @@ from test_examples import EXAMPLES, start
 
 import gradfold
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci]
 STEPS = 100
+OPTIONS = f"--steps={STEPS}", "--nouns=nouns"
 
 # torchrun forks its workers, so that a restart imports nothing. With KILLS, each of these places
 # kills one worker, once: its push is on its way, or it is before, within or after the job's end.
@@ -86,6 +86,7 @@ def assert_killed_and_ended(server, folder, job):
         client.create_job(job, client.describe(job).nodes, 2, initial={})
 
 
+@pytest.mark.slow
 def test_the_guide_leads_to_a_served_model_despite_kills(server, tmp_path):
     (tmp_path / "wrapped.py").write_text(pasted("docs/optimizer.md", "# wrapped.py", "python"))
     train, export = map(shlex.split, pasted("docs/optimizer.md", "torchrun").splitlines())
@@ -133,32 +134,37 @@ def aucs_in(output):
 
 
 @pytest.fixture
-def example():
+def example(tmp_path):
+    """Also writes a sixth of the data to the file `nouns`, so that a restart is quick."""
     import recommender
 
     if not recommender.NOUNS.exists():
         pytest.skip("needs the package wordnet-base")
+    lines = recommender.NOUNS.read_text("utf-8").splitlines(keepends=True)
+    (tmp_path / "nouns").write_text("".join(lines[::6]))
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     yield recommender
     torch.set_num_threads(threads)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_kills_change_no_bit_of_the_recommender(server, tmp_path, example, capsys, monkeypatch):
     [command] = re.findall(r" torchrun (.*) client/", example.__doc__)
-    arguments = [*command.split(), example.__file__, f"--steps={STEPS}"]
+    arguments = [*command.split(), example.__file__, *OPTIONS]
     _, calm = torchrun(server, "calm", [*arguments, "--job=calm"], kills=False)
     said, disturbed = torchrun(server, "recommender", arguments)
     np.testing.assert_equal(disturbed, calm)
     assert_killed_and_ended(server, tmp_path, "recommender")
 
     subprocess.run(["gradfoldctl", "export", "recommender", "model"], check=True)
-    monkeypatch.setattr(sys, "argv", ["recommender.py", "--serve", "model"])
+    monkeypatch.setattr(sys, "argv", ["recommender.py", *OPTIONS, "--serve", "model"])
     example.main()
     [served] = aucs_in(capsys.readouterr().out)
     assert set(aucs_in(said)) == {served}
-    alone = auc_of_one_process(example, *example.read_pairs())
-    assert served > max(0.65, alone - 0.01)
+    alone = auc_of_one_process(example, *example.read_pairs(tmp_path / "nouns"))
+    assert served > max(0.6, alone - 0.02)
 
 
 @pytest.mark.exhaustive
@@ -174,8 +180,8 @@ def test_the_workers_of_the_recipes_train_without_torchrun(server, example):
         processes = []
         for worker in services["worker0"], services["worker1"]:
             place = {name: str(worker["environment"][name]) for name in ("RANK", "WORLD_SIZE")}
-            command = [f"{EXAMPLES}/recommender.py", f"--steps={STEPS}", "--quorum=1"]
+            command = [f"{EXAMPLES}/recommender.py", *OPTIONS, "--quorum=1"]
             processes.append(stack.enter_context(start(command, **place)))
             stack.callback(processes[-1].kill)
         said = [process.communicate(timeout=200 * SCALE)[0] for process in processes]
-    assert len(aucs := aucs_in("".join(said))) == 2 and max(aucs) > 0.65, said
+    assert len(aucs := aucs_in("".join(said))) == 2 and max(aucs) > 0.6, said

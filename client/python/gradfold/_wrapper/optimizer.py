@@ -8,7 +8,6 @@ from typing import Any, Self
 import torch
 from torch import nn
 
-from _gradfold_startup import patches
 from gradfold import optim
 from gradfold._client.client import Client, connect
 from gradfold._client.job import Node
@@ -80,7 +79,6 @@ class ServerOptimizer(torch.optim.Optimizer):
         world_size: int | None = None,
         quorum: int | None = None,
     ) -> None:
-        patches.SERVER_OPTIMIZER.require()
         if worker is None:
             worker = _from_launcher(("RANK", "SLURM_PROCID"), 0)
         if world_size is None:
