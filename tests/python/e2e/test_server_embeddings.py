@@ -96,6 +96,20 @@ def test_a_call_pulls_the_distinct_ids_once_and_stores_no_row(wrap, client, name
     torch.testing.assert_close(tables({"user": [5]})["user"][0], vectors["user"][0, 0] - 3)
 
 
+def test_a_penalty_on_all_parameters_brings_no_earlier_gradient_back(wrap):
+    model = nn.Sequential(ServerEmbeddings({"user": 1}))
+    optimizer, first = wrap(model), model({"user": [5]})["user"].item()
+    for makes_step in True, False, True, True:
+        vectors = model({"user": [5]})["user"]
+        model.zero_grad()
+        (vectors.sum() + sum(weight.square().sum() for weight in model.parameters())).backward()
+        if makes_step:
+            optimizer.step()
+        else:
+            model.zero_grad()
+    assert model({"user": [5]})["user"].item() == pytest.approx(first - 3)
+
+
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch.compile hides its own warning
 def test_a_compiled_model_trains_its_tables(wrap, client, name):
     model = torch.compile(Clicks(), backend="eager")

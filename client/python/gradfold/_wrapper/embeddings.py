@@ -69,6 +69,7 @@ class ServerEmbeddings(nn.Module):
                 "cannot read the tables of ServerEmbeddings yet. Give the model to ServerOptimizer "
                 "or to load_export() first"
             )
+        self._forget_discarded_gradients()
         distinct, places = {}, {}
         for table, given in ids.items():
             if table not in self.tables:
@@ -87,17 +88,27 @@ class ServerEmbeddings(nn.Module):
             vectors[table] = vectors[table].to(dtype)
         return vectors
 
-    def _add_gradient(self, table: str, ids: torch.Tensor, values: torch.Tensor) -> None:
-        if self.placeholder.grad is None:  # model.zero_grad() has discarded the earlier gradients
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Discards the gradients of the tables."""
+        super().zero_grad()
+        self._gradients.clear()
+
+    def _forget_discarded_gradients(self) -> None:
+        """The zero_grad() of an outer module resets only the gradient of the placeholder."""
+        if self.placeholder.grad is None:
             self._gradients.clear()
+
+    def _add_gradient(self, table: str, ids: torch.Tensor, values: torch.Tensor) -> None:
+        self._forget_discarded_gradients()
+        if self.placeholder.grad is None:
             self.placeholder.grad = torch.zeros_like(self.placeholder)
         self._gradients.append((table, ids, values))
 
     def _gradient_rows(self) -> dict[str, Rows]:
         """Returns the gradients of each table. The server adds repeated rows."""
-        gradients = [] if self.placeholder.grad is None else self._gradients
+        self._forget_discarded_gradients()
         rows = {}
-        for table in dict.fromkeys(name for name, _, _ in gradients):
-            ids, values = zip(*(entry[1:] for entry in gradients if entry[0] == table))
+        for table in dict.fromkeys(name for name, _, _ in self._gradients):
+            ids, values = zip(*(entry[1:] for entry in self._gradients if entry[0] == table))
             rows[table] = Rows(torch.cat(ids), torch.cat(values))
         return rows
