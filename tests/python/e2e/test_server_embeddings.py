@@ -119,6 +119,17 @@ def test_a_compiled_model_trains_its_tables(wrap, client, name):
     assert client.describe(name).stored_rows["tables.item"] == 4
 
 
+def test_a_further_job_begins_with_the_trained_rows(wrap, client, name):
+    tables, ids = ServerEmbeddings({"user": 2, "unused": 1}), {"user": IDS}
+    optimizer = wrap(tables)
+    tables(ids)["user"][:3].sum().backward()
+    optimizer.step()
+    optimizer.finish()
+    trained = tables(ids)
+    ServerOptimizer(AdamW(tables.parameters()), tables, f"{name}-further", client=client)
+    torch.testing.assert_close(tables(ids), trained)
+
+
 def test_misuse_is_refused(wrap):
     model = Clicks()
     with pytest.raises(RuntimeError, match="to ServerOptimizer or to load_export"):

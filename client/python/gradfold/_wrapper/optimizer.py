@@ -41,6 +41,11 @@ class _ServerTables:
             self.worker.client.pull(self.worker.job, self.worker.version, into, rows=asked)
         return rows
 
+    def stored_rows(self) -> dict[str, Any]:
+        names = [node.name for node in self.nodes.values()]
+        pulled = self.worker.client.pull(self.worker.job, self.worker.version, names)
+        return {table: pulled[node.name] for table, node in self.nodes.items()}
+
     def __deepcopy__(self, _memo: object) -> Self:
         return self  # a copy of the model reads the same tables
 
@@ -100,7 +105,10 @@ class ServerOptimizer(torch.optim.Optimizer):
         initial: dict[str, Any] = {name: as_held(tensor) for name, tensor in tensors.items()}
         nodes = self._describe(initial)
         for module, names in self._nodes.tables.items():
-            initial |= {names[table]: rows for table, rows in module._loaded.items()}
+            first_rows, earlier = module._loaded, module._read_rows
+            if isinstance(earlier, _ServerTables) and earlier.worker.job.name != job:
+                first_rows = earlier.stored_rows()
+            initial |= {names[table]: rows for table, rows in first_rows.items()}
         self._worker = Worker(client, job, nodes, initial, worker, world_size, quorum or world_size)
         for module, names in self._nodes.tables.items():
             tables = {table: self._worker.job.node(name) for table, name in names.items()}
