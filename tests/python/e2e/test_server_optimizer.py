@@ -117,6 +117,21 @@ def test_two_workers_equal_one_process(wrap, kind, options):
     assert (optimizers[1].steps, optimizers[1].version) == (8, 8)
 
 
+@pytest.mark.filterwarnings("ignore:Detected call")
+def test_a_scheduler_of_the_given_optimizer_sets_the_rate(wrap):
+    model = number()
+    plain = SGD(model.parameters(), 8)
+    scheduler = lr_scheduler.ExponentialLR(plain, 0.5)
+    optimizer = wrap(model, plain)
+    saved = optimizer.state_dict()
+    for expected in -8, -12:
+        assert step(optimizer, 1) == expected
+        scheduler.step()
+    optimizer.load_state_dict(saved)
+    scheduler.step()
+    assert step(optimizer, 1) == -16
+
+
 def test_autocast_and_compile_work_and_keep_the_names(wrap):
     model = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3))
     alone, batches = copy.deepcopy(model), torch.randn(3, 8, 3)

@@ -184,7 +184,11 @@ class ServerOptimizer(torch.optim.Optimizer):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Loads only the groups' rates. The job has the state, so `state_dict()` contains none."""
         settings.refuse_state(state_dict["state"])
+        shared = self.param_groups  # with the given optimizer, which may have a scheduler
         super().load_state_dict(state_dict)
+        for group, loaded in zip(shared, self.param_groups):
+            group.update(loaded)
+        self.param_groups = shared
 
     # -- The nodes and their optimizers -----------------------------------------------------------
 
