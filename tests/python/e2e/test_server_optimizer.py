@@ -117,7 +117,6 @@ def test_two_workers_equal_one_process(wrap, kind, options):
     assert (optimizers[1].steps, optimizers[1].version) == (8, 8)
 
 
-@pytest.mark.filterwarnings("ignore:Detected call")
 def test_a_scheduler_of_the_given_optimizer_sets_the_rate(wrap):
     model = number()
     plain = SGD(model.parameters(), 8)

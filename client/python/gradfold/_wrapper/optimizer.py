@@ -94,6 +94,7 @@ class ServerOptimizer(torch.optim.Optimizer):
         settings.refuse_state(optimizer.state)
         super().__init__(optimizer.param_groups, optimizer.defaults)
         self.param_groups = optimizer.param_groups  # so step() sees a change to either optimizer
+        self._given = optimizer
         self._nodes = ModelNodes(model)
         self._settings = [settings.of_group(self._kind, group) for group in self.param_groups]
         self._group_of = self._groups_of_weights()
@@ -159,6 +160,7 @@ class ServerOptimizer(torch.optim.Optimizer):
         targets = self._targets(tensors)
         self._worker.step(pushed, self._rates(), targets)
         self._complete_pull(tensors, targets)
+        vars(self._given)["_opt_called"] = True  # or its scheduler warns that it has made no step
         for module in self._nodes.tables:  # model.zero_grad(set_to_none=False) would keep them
             module.zero_grad()
 
