@@ -178,7 +178,7 @@ def test_an_export_is_served_with_the_bits_of_the_server(
     untied.tied = nn.Linear(3, 3)
     del smaller.norm
     for other, words in [
-        (untied, "it lacks 'tied.weight'"),
+        (untied.requires_grad_(False), "it lacks 'tied.weight'"),
         (smaller, "the model lacks 'norm"),
         (Clicks(4), "has the shape"),
     ]:

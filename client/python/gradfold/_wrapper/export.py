@@ -110,9 +110,7 @@ def load_export(model: nn.Module, path: str | os.PathLike[str]) -> None:
         own = "gradfold.checksum", "gradfold.steps", "gradfold.steps.ids"
         keys = [key for key in file.keys() if "/" not in key and key not in own]  # "/": a state
         saved = {key: file.get_tensor(key) for key in keys}
-    weights = nodes.weights.items()
-    tensors = {name: weight for name, weight in weights if weight.requires_grad or name in saved}
-    tensors |= nodes.buffers()
+    tensors = nodes.weights | nodes.buffers()
     if mismatch := _mismatch(nodes, tensors, saved):
         raise ValueError(f"cannot load '{path}': {mismatch}. Build the model as for its training")
     model_nodes.load(tensors, saved)
