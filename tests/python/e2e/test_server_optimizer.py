@@ -413,6 +413,15 @@ def test_a_change_that_the_server_would_miss_is_refused(wrap, client, name, chan
     assert client.describe(name).version == 0
 
 
+def test_a_weight_outside_the_model_is_refused_when_it_thaws(wrap):
+    model, outside = number(), nn.Parameter(torch.ones(2), requires_grad=False)
+    optimizer = wrap(model, SGD([model.w, outside]))
+    optimizer.step()
+    outside.requires_grad_()
+    with pytest.raises(ValueError, match="not in the model"):
+        optimizer.step()
+
+
 def test_a_different_model_is_refused_by_name(wrap):
     wrap(nn.Linear(2, 3))
     same, larger = nn.Linear(2, 3), nn.Linear(2, 3)

@@ -98,6 +98,7 @@ class ServerOptimizer(torch.optim.Optimizer):
         self._nodes = ModelNodes(model)
         self._settings = [settings.of_group(self._kind, group) for group in self.param_groups]
         self._group_of = self._groups_of_weights()
+        self._check_groups()
         weights = self._nodes.weights
         self._trained = {name: weights[name] for name in weights if weights[name] in self._group_of}
         if client is None:
@@ -199,13 +200,6 @@ class ServerOptimizer(torch.optim.Optimizer):
         return {weight: index for index, group in groups for weight in group["params"]}
 
     def _describe(self, initial: Tensors) -> list[Node]:
-        known = {*self._nodes.weights.values(), *(m.placeholder for m in self._nodes.tables)}
-        for weight in self._group_of:
-            if weight.requires_grad and weight not in known:
-                raise ValueError(
-                    f"cannot train a weight of the shape {tuple(weight.shape)}: it is not in the "
-                    "model. Pass one module with all weights, such as nn.ModuleList([model, loss])"
-                )
         optimizers = self._optimizers(self._settings)
         nodes = []
         for name, values in initial.items():
@@ -258,6 +252,13 @@ class ServerOptimizer(torch.optim.Optimizer):
                 raise ValueError(
                     f"cannot change {first} to {current}: only the learning rate may change. Give "
                     f"OneCycleLR and CyclicLR cycle_momentum=False, or use {settings.USE_STEPS}"
+                )
+        known = {*self._nodes.weights.values(), *(m.placeholder for m in self._nodes.tables)}
+        for weight in self._group_of:
+            if weight.requires_grad and weight not in known:
+                raise ValueError(
+                    f"cannot train a weight of the shape {tuple(weight.shape)}: it is not in the "
+                    "model. Pass one module with all weights, such as nn.ModuleList([model, loss])"
                 )
 
     def _check_weights(self) -> None:
