@@ -400,6 +400,7 @@ def test_what_the_server_cannot_run_is_refused(wrap, client, name, make, words):
         (lambda model, plain, own: plain.add_param_group({"params": []}), "the groups"),
         (lambda model, plain, own: lr_scheduler.OneCycleLR(own, 1, 9), "cycle_momentum=False"),
         (lambda model, plain, own: model.load_state_dict(model.state_dict()), "the weight 'w'"),
+        (lambda model, plain, own: model.w.data.clamp_(1, 2), "the weight 'w'"),
         (lambda model, plain, own: own.load_state_dict(stepped([model.w]).state_dict()), "state"),
     ],
 )

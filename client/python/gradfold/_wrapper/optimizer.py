@@ -23,6 +23,11 @@ def _from_launcher(variables: tuple[str, ...], default: int) -> int:
     return next((int(os.environ[name]) for name in variables if os.environ.get(name)), default)
 
 
+def _sample(weight: torch.Tensor) -> torch.Tensor:
+    """A write through `.data` leaves `_version` unchanged. To compare all values would be slow."""
+    return weight.detach()[tuple(slice(None, None, size // 8 + 1) for size in weight.shape)]
+
+
 @dataclass
 class _ServerTables:
     """Reads the rows of one ServerEmbeddings."""
@@ -263,7 +268,8 @@ class ServerOptimizer(torch.optim.Optimizer):
 
     def _check_weights(self) -> None:
         for name, weight in self._nodes.weights.items():
-            if weight._version != self._writes[name]:
+            writes, sample = self._pulled[name]
+            if weight._version != writes or not _sample(weight).equal(sample.to(weight)):
                 raise ValueError(
                     f"cannot make a step: the script has changed the weight {name!r}, but only the "
                     "server can. Load weights before you create the ServerOptimizer, evaluate "
@@ -308,4 +314,7 @@ class ServerOptimizer(torch.optim.Optimizer):
         model_nodes.load(copied, targets)
         # As after a local step, autograd then refuses a graph that has the earlier values.
         torch.autograd.graph.increment_version(list(tensors.values()))
-        self._writes = {name: weight._version for name, weight in self._nodes.weights.items()}
+        self._pulled = {
+            name: (weight._version, _sample(weight).clone())
+            for name, weight in self._nodes.weights.items()
+        }
