@@ -110,6 +110,21 @@ def test_a_penalty_on_all_parameters_brings_no_earlier_gradient_back(wrap):
     assert model({"user": [5]})["user"].item() == pytest.approx(first - 3)
 
 
+def test_a_backward_pass_that_leaves_out_the_rows_is_refused(wrap):
+    model = nn.Sequential(ServerEmbeddings({"user": 1}))
+    optimizer, first = wrap(model), model({"user": [5]})["user"].item()
+    model({"user": [5]})["user"].sum().backward(inputs=list(model.parameters()))
+    with pytest.raises(ValueError, match="table 'user'.*`inputs`"):
+        optimizer.step()
+    for _ in range(2):  # only the second gradient counts
+        loss = model({"user": [5]})["user"].sum()
+        model.zero_grad()
+        torch.autograd.grad(loss, list(model.parameters()), retain_graph=True)
+        loss.backward()
+    optimizer.step()
+    assert model({"user": [5]})["user"].item() == pytest.approx(first - 1)
+
+
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch.compile hides its own warning
 def test_a_compiled_model_trains_its_tables(wrap, client, name):
     model = torch.compile(Clicks(), backend="eager")

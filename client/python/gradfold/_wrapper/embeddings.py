@@ -50,6 +50,7 @@ class ServerEmbeddings(nn.Module):
         self._read_rows: Callable[[Tensors], Tensors] | None = None
         self._loaded: dict[str, Rows] = {}  # by load_export(). A new job begins with these rows
         self._gradients: list[tuple[str, torch.Tensor, torch.Tensor]] = []  # table, ids, values
+        self._reached: set[str] = set()  # the tables through which a backward pass has gone
 
     def extra_repr(self) -> str:
         return repr(self.tables)
@@ -80,28 +81,40 @@ class ServerEmbeddings(nn.Module):
             distinct[table], places[table] = torch.unique(given.cpu().long(), return_inverse=True)
         vectors = {}
         for table, rows in self._read_rows(distinct).items():
-            if self.placeholder.requires_grad and torch.is_grad_enabled():
-                hook = functools.partial(self._add_gradient, table, distinct[table])
-                rows.requires_grad_().register_hook(hook)  # type: ignore[no-untyped-call]
             device, dtype = self.placeholder.device, self.placeholder.dtype
+            if self.placeholder.requires_grad and torch.is_grad_enabled():
+                rows = self._tracked(table, distinct[table], rows)
             vectors[table] = nn.functional.embedding(places[table].to(device), rows.to(device))
             vectors[table] = vectors[table].to(dtype)
         return vectors
 
+    def _tracked(self, table: str, ids: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
+        """The added zero shows a backward pass that reaches the placeholder, but not the rows."""
+        hook = functools.partial(self._add_gradient, table, ids)
+        rows.requires_grad_().register_hook(hook)  # type: ignore[no-untyped-call]
+        zero = self.placeholder[:0].sum()
+        zero.register_hook(lambda _: self._reach(table))  # type: ignore[no-untyped-call]
+        return rows.to(zero.device) + zero
+
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Discards the gradients of the tables."""
         super().zero_grad()
-        self._gradients.clear()
+        self._forget_discarded_gradients()
 
     def _forget_discarded_gradients(self) -> None:
         """The zero_grad() of an outer module resets only the gradient of the placeholder."""
         if self.placeholder.grad is None:
             self._gradients.clear()
+            self._reached.clear()
 
-    def _add_gradient(self, table: str, ids: torch.Tensor, values: torch.Tensor) -> None:
+    def _reach(self, table: str) -> None:
         self._forget_discarded_gradients()
         if self.placeholder.grad is None:
             self.placeholder.grad = torch.zeros_like(self.placeholder)
+        self._reached.add(table)
+
+    def _add_gradient(self, table: str, ids: torch.Tensor, values: torch.Tensor) -> None:
+        self._reach(table)
         self._gradients.append((table, ids, values))
 
     def _gradient_rows(self) -> dict[str, Rows]:
@@ -111,4 +124,9 @@ class ServerEmbeddings(nn.Module):
         for table in dict.fromkeys(name for name, _, _ in self._gradients):
             ids, values = zip(*(entry[1:] for entry in self._gradients if entry[0] == table))
             rows[table] = Rows(torch.cat(ids), torch.cat(values))
+        if missed := self._reached - rows.keys():
+            raise ValueError(
+                f"cannot train the table {min(missed)!r}, because backward() was given `inputs`, "
+                "which cannot name it. Leave that argument out"
+            )
         return rows
