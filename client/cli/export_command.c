@@ -170,6 +170,8 @@ static gf_code export_version(struct export_plan plan, struct pulled_job *pulled
     gf_code code = weight_stream_open(&stream, &args, &pinned, error);
     if (code == GF_OK)
         *status = pulled_job_resize(pulled, pinned.stored_rows, pinned.job);
+    if (code == GF_OK && pulled->job->spread)
+        pulled_job_note_versions(pulled, pinned.versions);
     if (code == GF_OK && *status == STATUS_DONE)
         code = weight_stream_start(stream, error);
     if (code != GF_OK || *status != STATUS_DONE) {

@@ -22,6 +22,10 @@ const struct command_option import_options[] = {
      .min = 1,
      .max = UINT32_MAX,
      .help = "change the number of workers that a round needs"},
+    {.name = "spread",
+     .kind = OPTION_SWITCH,
+     .help = "divide held weights among all servers of the list. This is\n"
+             "the default for the file of a spread job"},
     {.name = "set",
      .value = "CHANGE",
      .kind = OPTION_TEXT,
@@ -97,6 +101,11 @@ enum exit_status import_command(const struct command_line *line)
                           "cannot import '%s' with --world-size, --quorum or --set: it is the "
                           "checkpoint of an elastic job, whose first worker gives the settings",
                           path);
+    if (status == STATUS_DONE && file.kind != CONTENT_WEIGHTS && command_line_on(line, "spread"))
+        status = print_failure(STATUS_USAGE,
+                               "cannot import '%s' with --spread: it is the checkpoint of an "
+                               "elastic job, which chooses its servers itself",
+                               path);
     if (status == STATUS_DONE)
         status = command_connect(line, &client);
     if (status == STATUS_DONE && file.kind == CONTENT_WEIGHTS)

@@ -304,6 +304,8 @@ static void print_imported_weights(const struct command_line *line, const struct
     const gf_job_args *args = &job->args;
     printf("job %s begins with version %" PRIu64 " of the weights in %s\n", args->name,
            args->initial_version, job->path);
+    if (args->spread)
+        printf("It is spread over all servers of the list, so its workers need spread=True.\n");
     if (command_line_number(line, "world-size") > 0)
         printf("It has %" PRIu32 " worker%s, and a quorum of %" PRIu32 ".\n", args->world_size,
                text_plural(args->world_size), args->quorum);
@@ -313,13 +315,16 @@ enum exit_status import_weights(const struct command_line *line, gf_client *clie
                                 struct checkpoint_file *file)
 {
     json_auto_t *settings = json_loads(checkpoint_file_metadata(file, SETTINGS_KEY), 0, nullptr);
-    struct imported_job job = {.path = line->operands[1],
-                               .file = file,
-                               .args = {.size = sizeof job.args,
-                                        .name = line->operands[0],
-                                        .n_nodes = job_settings_count_nodes(settings),
-                                        .holds_weights = true,
-                                        .initial_version = file->checkpoint.step}};
+    struct imported_job job = {
+        .path = line->operands[1],
+        .file = file,
+        .args = {.size = sizeof job.args,
+                 .name = line->operands[0],
+                 .n_nodes = job_settings_count_nodes(settings),
+                 .holds_weights = true,
+                 .spread = command_line_on(line, "spread") ||
+                           checkpoint_file_metadata(file, VERSIONS_KEY) != nullptr,
+                 .initial_version = file->checkpoint.step}};
     enum exit_status status = imported_job_allocate(&job);
     if (status == STATUS_DONE)
         status = read_job_args(&job, settings);

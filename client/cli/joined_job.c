@@ -129,8 +129,29 @@ static long long exchange_ms_of(const json_t *job)
     return member_integer(slowest_share(job), "exchange_ms");
 }
 
+static json_t *held_shares(const json_t *job)
+{
+    return json_object_get(json_object_get(job, "spread"), "held");
+}
+
+/* `job` is the slower one, and so has the smaller version. */
+static void join_weights(json_t *job, const json_t *other)
+{
+    static const char *const faults[] = {"damage", "overflowed_node"};
+    json_array_extend(held_shares(job), held_shares(other));
+    add_member(json_object_get(job, "spread"), json_object_get(other, "spread"), "gradient_bytes");
+    add_member(job, other, "weights_bytes");
+    if (json_object_get(other, "stored_rows") != nullptr)
+        add_member(job, other, "stored_rows");
+    for (size_t i = 0; i < sizeof faults / sizeof *faults; i++)
+        if (json_object_get(other, faults[i]) != nullptr)
+            copy_member(job, other, faults[i]);
+}
+
 void job_note_server(json_t *job, const char *address)
 {
+    if (held_shares(job) != nullptr)
+        json_object_set_new(json_array_get(held_shares(job), 0), "server", json_string(address));
     if (slowest_share(job) != NULL)
         json_object_set_new(slowest_share(job), "server", json_string(address));
 }
@@ -142,7 +163,10 @@ static json_t *join_shares(json_t *a, json_t *b)
     const json_t *other = job == a ? b : a;
     combine_members(json_object_get(job, "spread"), SET_UNION, json_object_get(other, "spread"),
                     "shares");
-    join_rounds(job, other);
+    if (held_shares(job) != nullptr)
+        join_weights(job, other);
+    else
+        join_rounds(job, other);
     add_member(job, other, "job_memory_bytes");
     if (member_integer(other, "number") < member_integer(job, "number")) {
         /* The dashboard charts the nodes of the share with the lowest number. */

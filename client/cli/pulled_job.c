@@ -246,6 +246,17 @@ enum exit_status pulled_job_resize(struct pulled_job *pulled, const uint64_t *st
     return pulled->settings != NULL ? write_settings(pulled, now) : STATUS_DONE;
 }
 
+void pulled_job_note_versions(struct pulled_job *pulled, const uint64_t *versions)
+{
+    const uint32_t n = pulled->job->n_servers;
+    size_t at = 0;
+    for (uint32_t i = 0; i < n; i++)
+        at +=
+            (size_t)snprintf(pulled->versions + at, sizeof pulled->versions - at, "%c%" PRIu64 "%s",
+                             i == 0 ? '[' : ',', versions[i], i + 1 == n ? "]" : "");
+    add_metadata(pulled, VERSIONS_KEY, pulled->versions);
+}
+
 enum exit_status pulled_job_read(struct pulled_job *pulled, const struct command_line *line,
                                  gf_client *client)
 {

@@ -8,6 +8,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "base/servers.h"
 #include "elastic_status.h"
 #include "interrupt.h"
 #include "member_list.h"
@@ -98,6 +99,22 @@ static void print_waiting_parts(FILE *out, const json_t *job)
     }
 }
 
+/* In the order of the shares. */
+static void print_held_shares(FILE *out, const char *name, const json_t *spread)
+{
+    const json_t *held = json_object_get(spread, "held");
+    for (long long number = 0; number < SERVERS_MAX; number++)
+        for (size_t i = 0; i < json_array_size(held); i++) {
+            const json_t *share = json_array_get(held, i);
+            const uint64_t rows = (uint64_t)member_integer(share, "rows");
+            if (member_integer(share, "share") == number && json_object_get(share, "version"))
+                fprintf(out, "%s: %s has %s and %s row%s, at version %lld\n", name,
+                        member_text(share, "server"),
+                        text_bytes((uint64_t)member_integer(share, "weights_bytes")).text,
+                        text_count(rows).text, text_plural(rows), member_integer(share, "version"));
+        }
+}
+
 static void print_shares(FILE *out, const json_t *job)
 {
     const char *name = member_text(job, "name");
@@ -109,6 +126,7 @@ static void print_shares(FILE *out, const json_t *job)
         const json_t *slowest = json_object_get(spread, "slowest");
         fprintf(out, "%s: is spread over %lld server%s\n", name, servers,
                 text_plural((uint64_t)servers));
+        print_held_shares(out, name, spread);
         if (servers > 1 && member_integer(slowest, "exchange_ms") > 0)
             fprintf(out, "%s: the slowest server is %s, with %s for a round's exchange\n", name,
                     member_text(slowest, "server"), member_ms(slowest, "exchange_ms").text);

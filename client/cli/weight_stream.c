@@ -7,6 +7,7 @@
 #include <sys/param.h>
 
 #include "base/optimizer.h"
+#include "base/servers.h"
 #include "gradfold/pieces.h"
 #include "interrupt.h"
 
@@ -40,6 +41,7 @@ struct weight_stream {
     size_t piece_bytes;
     bool is_pinned;
     uint64_t version;
+    uint64_t versions[SERVERS_MAX];
     gf_gradient shares[PIECE_NODES_MAX];
 
     /* Only for the thread that writes the file. */
@@ -124,6 +126,7 @@ static gf_code stream_pull_shares(struct weight_stream *stream, size_t n, gf_pie
                                .no_wait = job->is_loading};
     gf_pull_result result = {};
     range.begins = !stream->is_pinned;
+    range.versions = range.begins ? stream->versions : nullptr;
     const gf_code code = gf_pull_piece(*stream->args.client, &args, &range, &result, error);
     if (code == GF_OK) {
         stream->is_pinned = true;
@@ -237,7 +240,8 @@ static gf_code stream_pin(struct weight_stream *stream, struct pinned_version *p
                                &stream->pinned_job, error);
     if (code == GF_OK && stream->pinned_job->id != args->job->id)
         code = stream_fail(error, GF_NOT_FOUND, "the job was deleted");
-    *pinned = (struct pinned_version){stream->version, stream->stored_rows, stream->pinned_job};
+    *pinned = (struct pinned_version){stream->version, stream->stored_rows, stream->versions,
+                                      stream->pinned_job};
     return code;
 }
 

@@ -35,6 +35,7 @@ struct weight_stream_args {
 struct pinned_version {
     uint64_t version;
     const uint64_t *stored_rows; /* for each node of the job, as in gf_job */
+    const uint64_t *versions;    /* of a spread job: of each server. `version` is the largest */
     const gf_job *job;           /* as it is in this version, or a moment later */
 };
 

@@ -116,18 +116,23 @@ static gf_round job_read_round(const Gradfold__V1__RoundStatus *round)
                       .age_ms = round->age_ms};
 }
 
-/* The first nodes of a share describe the model: see lib/spread_layout.h. */
+/* A share has nodes that describe the model: see lib/spread_layout.h and lib/held_layout.h. */
 static void job_show_model(struct job_snapshot *snapshot, const Gradfold__V1__Spread *spread)
 {
     gf_job *job = &snapshot->job;
     job->spread = true;
     job->n_servers = spread->servers;
     job->retain_rounds--;
+    const bool has_shapes = job->holds_weights && job->n_nodes == 2 * (size_t)spread->model_nodes;
     if (spread->model_nodes < job->n_nodes)
         job->n_nodes = spread->model_nodes;
     for (gf_node *node = snapshot->nodes; node < snapshot->nodes + job->n_nodes; node++) {
-        node->frozen = node->expected == 0;
+        node->frozen = !job->holds_weights && node->expected == 0;
         node->expected = 0;
+        if (has_shapes && node[job->n_nodes].ndim > 0) {
+            node->shape = node[job->n_nodes].shape + 1;
+            node->ndim = node[job->n_nodes].ndim - 1;
+        }
     }
 }
 

@@ -161,14 +161,6 @@ static uint32_t loading_timeout_ms(const struct loading *loading)
     return client_timeout_ms(loading->client, loading->args->timeout_ms);
 }
 
-static uint64_t elements_of(const gf_tensor *tensor)
-{
-    uint64_t elements = 1;
-    for (size_t i = 0; i < tensor->ndim; i++)
-        elements *= tensor->shape[i];
-    return elements;
-}
-
 static gf_code refuse_reader(gf_error *error)
 {
     return report(error, GF_CLIENT_CANCELLED, "they cannot be read");
@@ -193,7 +185,7 @@ static gf_code sender_submit(struct sender *sender, gf_op *ops[], size_t slot, g
     while (sender->tensor < job->n_initial && push.n_tensors < PIECE_TENSORS_MAX) {
         const gf_tensor *whole = &job->initial[sender->tensor];
         const uint64_t size = gf_dtype_bytes(whole->dtype, 1);
-        const uint64_t left = elements_of(whole) - sender->element;
+        const uint64_t left = tensor_elements(whole) - sender->element;
         const uint64_t length = MIN(left, room / size);
         const uint8_t *data = reader != NULL ? buffer : whole->data;
         const uint64_t offset =
@@ -336,19 +328,12 @@ static uint64_t initial_storing_ms(const gf_job *job)
     return bytes / STORED_BYTES_PER_MS;
 }
 
-gf_code initial_advance(struct loading *loading, const gf_job *job, uint64_t loaded_bytes,
-                        gf_error *error)
+gf_code initial_wait(struct loading *loading, const gf_job *job, uint64_t loaded_bytes,
+                     gf_error *error)
 {
     const bool has_advanced = job->id != loading->seen_id || loaded_bytes != loading->seen_bytes;
     loading->seen_id = job->id;
     loading->seen_bytes = loaded_bytes;
-    if (job->created) {
-        loading->own_id = job->id;
-        loading->pause_ms = 0;
-        const gf_code code = initial_send(loading, error);
-        loading->advanced_ms = clock_now_ms();
-        return code;
-    }
     if (has_advanced)
         loading->advanced_ms = clock_now_ms();
     const bool is_storing = job->rounds[0].state != GF_ROUND_OPEN;
@@ -364,4 +349,17 @@ gf_code initial_advance(struct loading *loading, const gf_job *job, uint64_t loa
     if (!op_pause(loading->client, loading->pause_ms))
         return report(error, GF_CLIENT_CANCELLED, "the operation was cancelled");
     return GF_OK;
+}
+
+gf_code initial_advance(struct loading *loading, const gf_job *job, uint64_t loaded_bytes,
+                        gf_error *error)
+{
+    if (!job->created)
+        return initial_wait(loading, job, loaded_bytes, error);
+    loading->own_id = loading->seen_id = job->id;
+    loading->seen_bytes = loaded_bytes;
+    loading->pause_ms = 0;
+    const gf_code code = initial_send(loading, error);
+    loading->advanced_ms = clock_now_ms();
+    return code;
 }

@@ -34,3 +34,7 @@ gf_code initial_check(const struct loading *loading, gf_error *error);
  * the caller sends CreateJob again. */
 gf_code initial_advance(struct loading *loading, const gf_job *job, uint64_t loaded_bytes,
                         gf_error *error);
+
+/* The waiting of initial_advance(), for a part that this answer has not created. */
+gf_code initial_wait(struct loading *loading, const gf_job *job, uint64_t loaded_bytes,
+                     gf_error *error);

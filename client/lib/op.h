@@ -27,6 +27,9 @@ struct op_plan {
     void (*start)(struct gf_op *op); /* op_complete() is called once, now or later */
     void (*cancel)(struct gf_op *op, const gf_error *reason); /* completes the operation */
     gf_code (*outcome)(const struct gf_op *op, gf_error *error);
+    /* Like gf_op_push_result() and gf_op_pull_result(), for a complete operation. */
+    bool (*push_result)(const struct gf_op *op, gf_push_result *result);
+    bool (*pull_result)(struct gf_op *op, gf_pull_result *result);
     void (*free)(struct gf_op *op); /* the handle may be closed */
 };
 

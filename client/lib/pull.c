@@ -460,6 +460,7 @@ gf_code pull_request_new(gf_client *client, const gf_pull_args *args, struct pul
     if (pull == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a pull");
     pull->request.kind = &pull_kind;
+    pull->request.is_for_share = options.is_for_share;
     pull->client = client;
     const char *part = part_text(args->part);
     pull->job = strdup(args->job);
@@ -528,6 +529,11 @@ void pull_report_written(gf_error *error)
     const gf_error plain = *error;
     report(error, plain.code, "%.*s%s", (int)(sizeof plain.message - sizeof note), plain.message,
            note);
+}
+
+uint64_t pull_round(struct request *request)
+{
+    return pull_of(request)->result.round;
 }
 
 void pull_take_result(struct request *request, gf_pull_result *result)

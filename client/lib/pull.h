@@ -9,6 +9,7 @@ struct pull_options {
     /* The caller pushes to the round, so further rounds will follow. Only then is it worth mapping
      * memory of the server for sums that are copied. */
     bool is_paired;
+    bool is_for_share; /* of a spread job */
     bool is_chunk; /* the sums are a chunk of a collective: they use shared memory from 32 KiB */
     /* For the elastic loop. The message is copied. NULL: none. */
     struct link *link; /* in place of the link that the name of the job gives */
@@ -39,6 +40,9 @@ bool pull_has_written(const struct request *request);
 
 /* Adds to the error of a failed pull that it has written to the caller's memory. NULL is allowed. */
 void pull_report_written(gf_error *error);
+
+/* The round that a successful pull has given. */
+uint64_t pull_round(struct request *request);
 
 /* Returns the result of a successful pull. The first call gives the view to the caller. */
 void pull_take_result(struct request *request, gf_pull_result *result);

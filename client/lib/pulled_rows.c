@@ -9,7 +9,7 @@ enum {
     PULLED_IDS_MAX = 500 * 1000 /* the server's limit; more would soon exceed that of a header */
 };
 
-static gf_code pulled_rows_count(const gf_pull_args *args, size_t *n_ids, gf_error *error)
+gf_code pulled_rows_count(const gf_pull_args *args, size_t *n_ids, gf_error *error)
 {
     if (args->rows == NULL)
         return report(error, GF_INVALID_ARGUMENT, "pull: rows is NULL");

@@ -58,6 +58,7 @@ struct push_request {
     /* The connection that has carried the first copy of a push to the open round. 0: no copy was
      * sent. EARLIER_REQUEST: a failed call has sent one. */
     uint64_t first_epoch;
+    struct push_request *next_share; /* a ring: see push_join_shares(). NULL: none */
     gf_push_result result;
     /* The lists and texts above lie behind this structure. */
 };
@@ -526,6 +527,7 @@ gf_code push_request_new(gf_client *client, const gf_push_args *args, struct pus
                       args->n_tensors);
     push->client = client;
     push->options = options;
+    push->request.is_for_share = options.is_for_share;
     push->job_id = args->job_id;
     if (options.is_of_program)
         SET(&push->message, promises_goodbye, true);
@@ -625,9 +627,16 @@ void push_repeat(struct request *request, struct push_identity identity)
     push->first_epoch = EARLIER_REQUEST;
 }
 
-uint64_t push_hash_content(const struct request *request)
+void push_join_shares(struct request *const *requests, size_t n)
 {
-    const struct push_request *push = (const struct push_request *)request;
+    for (size_t i = 0; i < n; i++) {
+        push_of(requests[i])->next_share = push_of(requests[(i + 1) % n]);
+        push_of(requests[i])->message.sequence = push_of(requests[0])->message.sequence;
+    }
+}
+
+static uint64_t push_hash_share(const struct push_request *push)
+{
     const Gradfold__V1__TensorList *list = &push->tensors;
     const Gradfold__V1__Push *message = &push->message;
     uint64_t hash = push_checksum(push) + MAX(message->weight, 1);
@@ -637,7 +646,17 @@ uint64_t push_hash_content(const struct request *request)
     hash = xxh3(message->lrs, message->n_lrs * sizeof *message->lrs, hash);
     hash = xxh3(list->nodes, list->n_nodes * sizeof *list->nodes, hash);
     hash = xxh3(list->dtypes, list->n_dtypes * sizeof *list->dtypes, hash);
-    return xxh3(list->dimensions, list->n_dimensions * sizeof *list->dimensions, hash) | 1;
+    return xxh3(list->dimensions, list->n_dimensions * sizeof *list->dimensions, hash);
+}
+
+uint64_t push_hash_content(const struct request *request)
+{
+    const struct push_request *push = (const struct push_request *)request;
+    uint64_t hash = push_hash_share(push);
+    for (const struct push_request *other = push->next_share; other != nullptr && other != push;
+         other = other->next_share)
+        hash = xxh3(&hash, sizeof hash, push_hash_share(other));
+    return hash | 1;
 }
 
 uint64_t push_job_id(const struct request *request)

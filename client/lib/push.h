@@ -8,6 +8,7 @@ struct push_options {
     bool is_paired;         /* a pull of the same round follows, so the reply may be delayed */
     bool is_of_program;     /* the push promises a goodbye, and says if it lacks a weight */
     bool is_initial;        /* the tensors are initial weights, and belong to no round */
+    bool is_for_share;      /* of a spread job */
     uint64_t first_element; /* with is_initial: where the first tensor begins in its node */
     /* For the elastic loop. The messages are copied. NULL: none. */
     struct link *link; /* in place of the link that the name of the job gives */
@@ -51,6 +52,10 @@ struct push_identity push_identity(const struct request *request);
 
 /* Makes the request a repetition of that push. Call it before the submission. */
 void push_repeat(struct request *request, struct push_identity identity);
+
+/* Makes the requests the shares of one push: they get one sequence, and one hash of their content.
+ * Call it before the submission, and free them together. */
+void push_join_shares(struct request *const *requests, size_t n);
 
 /* A nonzero hash of the tensors, the weight and the rates. */
 uint64_t push_hash_content(const struct request *request);

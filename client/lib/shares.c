@@ -8,6 +8,7 @@
 #include "base/body_hash.h"
 #include "lib/all_addresses.h"
 #include "lib/call.h"
+#include "lib/held_layout.h"
 #include "lib/spec.h"
 #include "lib/spread_op.h"
 #include "link/report.h"
@@ -25,11 +26,13 @@ struct shares {
     uint32_t timeout_ms;
     gf_op *ops[SERVERS_MAX];
     Gradfold__V1__JobStatus *status[SERVERS_MAX]; /* lie in `ops`; NULL: the share is missing */
+    uint64_t initial_version;                     /* of a creator */
 };
 
 static struct shares shares_of(gf_client *client, const char *name, uint32_t timeout_ms)
 {
-    return (struct shares){client, name, (uint32_t)client->n_links, timeout_ms, {NULL}, {NULL}};
+    return (struct shares){
+        .client = client, .name = name, .n = (uint32_t)client->n_links, .timeout_ms = timeout_ms};
 }
 
 static void shares_clear(struct shares *shares)
@@ -99,6 +102,14 @@ static uint64_t servers_hash(const struct shares *shares)
     return xxh3(ids, shares->n * sizeof *ids, 0);
 }
 
+static const char *advice_for_list(const Gradfold__V1__JobSpec *spec)
+{
+    return spec->holds_weights
+               ? ". To change its servers, run `gradfoldctl export` with the old list, delete the "
+                 "job, and run `gradfoldctl import --spread` with the new list"
+               : "";
+}
+
 static gf_code check_place(const struct shares *shares, uint32_t i, gf_code wrong_list,
                            gf_error *error)
 {
@@ -106,18 +117,36 @@ static gf_code check_place(const struct shares *shares, uint32_t i, gf_code wron
     const char *server = link_of(shares, i)->text;
     if (spec->spread == NULL)
         return report(error, wrong_list,
-                      "it exists on %.100s, and is not spread. Choose a different name", server);
+                      "it exists on %.100s, and is not spread. Choose a different name%s", server,
+                      advice_for_list(spec));
     if (spec->spread->servers != shares->n)
         return report(error, wrong_list,
                       "it is spread over %" PRIu32 " servers, and this list has %" PRIu32
-                      ". Use the list with which it was created",
-                      spec->spread->servers, shares->n);
+                      ". Use the list with which it was created%s",
+                      spec->spread->servers, shares->n, advice_for_list(spec));
     if (spec->number != i)
         return report(error, wrong_list,
                       "%.100s has its share %" PRIu32 ", and this list puts share %" PRIu32
-                      " there. Use the list with which it was created, in the same order",
-                      server, spec->number, i);
+                      " there. Use the list with which it was created, in the same order%s",
+                      server, spec->number, i, advice_for_list(spec));
     return GF_OK;
+}
+
+static bool is_loading(const Gradfold__V1__JobStatus *status)
+{
+    return status->spec->holds_weights && !status->has_version && !status->is_damaged;
+}
+
+/* Does this share show that all shares have existed? The first one gets its weights last. */
+static bool shows_whole_job(const struct shares *shares, uint32_t i)
+{
+    const Gradfold__V1__JobStatus *status = shares->status[i];
+    const Gradfold__V1__RoundStatus *open = open_round_of(status);
+    if (!status->spec->holds_weights)
+        return open->round > 0 || open->pushes > 0;
+    if (is_loading(status) || (shares->status[0] != nullptr && is_loading(shares->status[0])))
+        return false;
+    return i == 0 || open->round != shares->initial_version + 1 || open->pushes > 0;
 }
 
 /* Nobody pushes before all shares exist. So a share that is missing after a push is lost.
@@ -128,6 +157,7 @@ static gf_code shares_check(const struct shares *shares, bool needs_all, gf_erro
     const gf_code wrong_list = needs_all ? GF_INVALID_ARGUMENT : GF_ALREADY_EXISTS;
     const uint64_t hash = servers_hash(shares);
     uint32_t missing = shares->n;
+    const Gradfold__V1__JobSpec *spec = nullptr;
     bool is_used = false, has_other_servers = false;
     for (uint32_t i = 0; i < shares->n; i++) {
         const Gradfold__V1__JobStatus *status = shares->status[i];
@@ -137,22 +167,26 @@ static gf_code shares_check(const struct shares *shares, bool needs_all, gf_erro
         }
         if (check_place(shares, i, wrong_list, error) != GF_OK)
             return wrong_list;
-        is_used |= open_round_of(status)->round > 0 || open_round_of(status)->pushes > 0;
+        is_used |= shows_whole_job(shares, i);
+        spec = status->spec;
         has_other_servers |= status->spec->spread->servers_hash != hash;
     }
     if (missing < shares->n && (is_used || has_other_servers))
         return report(error, GF_NOT_FOUND,
                       "%.100s lacks its share %" PRIu32
                       ". That server has lost its state, or was not in the job's list. Restore its "
-                      "state directory, use the old list, or delete the job",
-                      link_of(shares, missing)->text, missing);
+                      "state directory, use the old list, or delete the job%s",
+                      link_of(shares, missing)->text, missing,
+                      spec->holds_weights ? " and run `gradfoldctl import` with its last export"
+                                          : "");
     if (missing < shares->n && needs_all)
         return report(error, GF_NOT_FOUND, "it has not been created on %.100s yet",
                       link_of(shares, missing)->text);
     if (has_other_servers)
         return report(error, wrong_list,
                       "it was created with a different list of servers. Use that list, or delete "
-                      "the job");
+                      "the job%s",
+                      advice_for_list(spec));
     return GF_OK;
 }
 
@@ -215,9 +249,55 @@ static void join_rounds(struct shares *shares)
     }
 }
 
+static void join_nodes(Gradfold__V1__JobSpec *job, const Gradfold__V1__JobSpec *share)
+{
+    for (size_t id = 0; id < MIN(job->n_nodes, share->n_nodes); id++) {
+        Gradfold__V1__Node *node = job->nodes[id];
+        node->stored_rows += share->nodes[id]->stored_rows;
+        if (node->capacity > 0) /* each share has room beyond its part */
+            node->capacity = MAX(node->capacity, node->stored_rows);
+    }
+}
+
+/* The result is the status of the first share, with the version and the rounds of the slowest. */
+static void join_weights(struct shares *shares)
+{
+    Gradfold__V1__JobStatus *job = shares->status[0];
+    for (uint32_t i = 1; i < shares->n; i++) {
+        Gradfold__V1__JobStatus *share = shares->status[i];
+        join_nodes(job->spec, share->spec);
+        job->has_version &= share->has_version;
+        job->is_damaged |= share->is_damaged;
+        if (share->has_overflowed)
+            SET(job, overflowed, share->overflowed);
+        if (share->version >= job->version)
+            continue;
+        const Gradfold__V1__JobStatus faster = *job;
+        job->version = share->version;
+        job->rounds = share->rounds;
+        job->n_rounds = share->n_rounds;
+        share->rounds = faster.rounds;
+        share->n_rounds = faster.n_rounds;
+    }
+}
+
+/* Each share has rounds of its own. */
+static void learn_open_rounds(const struct shares *shares, const uint64_t *open_rounds)
+{
+    for (uint32_t i = 0; i < shares->n; i++) {
+        const struct job_address address = {link_of(shares, i), shares->name, nullptr};
+        struct own_rounds *own = known_jobs_own_rounds(shares->client, address, false);
+        if (own != nullptr) {
+            own->holds_weights = true;
+            own->begun_round = open_rounds[i];
+        }
+    }
+}
+
 /* From now on, the name stands for this job. nodes: those of the model. */
-static gf_code shares_learn(const struct shares *shares, const uint64_t *ids, const gf_job *job,
-                            const gf_node *nodes, size_t n_nodes, gf_error *error)
+static gf_code shares_learn(const struct shares *shares, const uint64_t *ids,
+                            const uint64_t *open_rounds, const gf_job *job, const gf_node *nodes,
+                            size_t n_nodes, gf_error *error)
 {
     gf_client *client = shares->client;
     const size_t name_bytes = strlen(shares->name) + 1;
@@ -231,10 +311,15 @@ static gf_code shares_learn(const struct shares *shares, const uint64_t *ids, co
     spread->is_mean = job->reduction == GF_MEAN;
     spread->rejects_non_finite = job->non_finite == GF_REJECT;
     spread->open_round = job->open_round;
-    const gf_code code = spread_layout_init(&spread->layout, nodes, n_nodes, shares->n, error);
+    const gf_code code =
+        job->holds_weights
+            ? held_layout_init(&spread->layout, nodes, n_nodes, job->optimizer, shares->n, error)
+            : spread_layout_init(&spread->layout, nodes, n_nodes, shares->n, error);
     pthread_mutex_lock(&client->lock);
     if (code == GF_OK)
         known_jobs_learn_spread(client, spread);
+    if (code == GF_OK && job->holds_weights)
+        learn_open_rounds(shares, open_rounds);
     pthread_mutex_unlock(&client->lock);
     spread_job_release(spread);
     return code;
@@ -244,14 +329,17 @@ static gf_code shares_learn(const struct shares *shares, const uint64_t *ids, co
 static gf_code shares_join(struct shares *shares, Gradfold__V1__JobStatus **first,
                            const gf_job_args *args, gf_job **job, gf_error *error)
 {
-    uint64_t ids[SERVERS_MAX];
+    uint64_t ids[SERVERS_MAX], open_rounds[SERVERS_MAX];
     gf_job *joined = NULL;
-    for (uint32_t i = 0; i < shares->n; i++)
+    for (uint32_t i = 0; i < shares->n; i++) {
         ids[i] = shares->status[i]->job_id;
-    join_rounds(shares);
+        open_rounds[i] = open_round_of(shares->status[i])->round;
+    }
+    (shares->status[0]->spec->holds_weights ? join_weights : join_rounds)(shares);
     gf_code code = job_take_status(first, &joined, error);
     if (code == GF_OK)
-        code = shares_learn(shares, ids, joined, args != NULL ? args->nodes : joined->nodes,
+        code = shares_learn(shares, ids, open_rounds, joined,
+                            args != NULL ? args->nodes : joined->nodes,
                             args != NULL ? args->n_nodes : joined->n_nodes, error);
     if (code == GF_OK)
         *job = joined;
@@ -260,7 +348,7 @@ static gf_code shares_join(struct shares *shares, Gradfold__V1__JobStatus **firs
     return code;
 }
 
-static gf_code name_job(gf_code code, const char *verb, const char *name, gf_error *error)
+gf_code shares_name_job(gf_code code, const char *verb, const char *name, gf_error *error)
 {
     if (code == GF_OK || error == NULL)
         return code;
@@ -277,24 +365,26 @@ gf_code shares_describe(gf_client *client, const char *name, uint32_t timeout_ms
         code = shares_join(&shares, &call_response(shares.ops[0])->describe_job->job, NULL, job,
                            error);
     shares_clear(&shares);
-    return name_job(code, "use", name, error);
+    return shares_name_job(code, "use", name, error);
 }
 
 /* -- Creating ---------------------------------------------------------------------------------- */
 
-static gf_code check_rules(const gf_job_args *args, gf_error *error)
+gf_code shares_check_rules(const gf_job_args *args, gf_error *error)
 {
     const char *lacks = NULL;
+    const uint32_t quorum = args->quorum != 0 ? args->quorum : args->world_size;
     for (size_t i = 0; i < args->n_nodes; i++) {
-        if (args->nodes[i].rows > 0 || args->holds_weights)
-            return report(error, GF_INVALID_ARGUMENT,
-                          "a spread job cannot hold weights or tables. Several tables can be "
-                          "several jobs, which a list of servers already distributes");
+        if (args->nodes[i].rows > 0 && !args->holds_weights)
+            lacks = "a table without initial weights";
         if (args->nodes[i].expected > 0)
             lacks = "nodes with `expected`: each worker makes one push in a round";
     }
-    if (args->quorum != 0 && args->quorum != args->world_size)
-        lacks = "a quorum: its servers would choose different workers";
+    if (args->holds_weights && quorum > 1)
+        lacks = "held weights, unless its quorum is 1: a worker that dies between two servers "
+                "would leave them with different versions of one round";
+    if (!args->holds_weights && quorum != args->world_size)
+        lacks = "a quorum without held weights: its servers would choose different workers";
     if (args->internal || args->job_id != 0 ||
         (args->part != NULL && (args->part->number != 0 ||
                                 (part_text(args->part) != NULL && args->part->name[0] != '\0'))))
@@ -304,12 +394,12 @@ static gf_code check_rules(const gf_job_args *args, gf_error *error)
     return GF_OK;
 }
 
-static gf_code check_versions(const struct shares *shares, gf_error *error)
+static gf_code check_versions(const struct shares *shares, bool holds_weights, gf_error *error)
 {
     gf_code code = GF_OK;
     pthread_mutex_lock(&shares->client->lock);
     link_each (link, shares->client)
-        if (!link->server.takes_shares)
+        if (!link->server.takes_shares || (holds_weights && !link->server.takes_optimizers))
             code = report(error, GF_INVALID_ARGUMENT,
                           "the server %.100s is too old for a spread job: it is gradfoldd %s. "
                           "Upgrade the server",
@@ -318,31 +408,58 @@ static gf_code check_versions(const struct shares *shares, gf_error *error)
     return code;
 }
 
-static gf_code share_create_start(struct shares *shares, const gf_job_args *args,
-                                  const struct spread_layout *layout, uint32_t i, gf_error *error)
+gf_code shares_survey(gf_client *client, const gf_job_args *args, struct shares_survey *survey,
+                      gf_error *error)
 {
-    const gf_part part = spread_part(i);
+    struct shares shares = shares_of(client, args->name, args->timeout_ms);
+    shares.initial_version = args->initial_version;
+    gf_code code = shares_find(&shares, false, error);
+    if (code == GF_OK)
+        code = check_versions(&shares, args->holds_weights, error);
+    survey->servers_hash = servers_hash(&shares);
+    for (uint32_t i = 0; i < shares.n; i++)
+        survey->ids[i] = shares.status[i] != nullptr ? shares.status[i]->job_id : 0;
+    shares_clear(&shares);
+    return shares_name_job(code, "create", args->name, error);
+}
+
+gf_code share_create_start(gf_client *client, const struct share_creation *share, gf_op **op,
+                           gf_error *error)
+{
+    const gf_job_args *args = share->args;
+    const gf_part part = spread_part(share->number);
     gf_job_args own = *args;
-    gf_node *nodes = spread_layout_nodes(layout, i, args->world_size, &own.n_nodes);
+    gf_node *nodes =
+        args->holds_weights
+            ? held_layout_nodes(share->layout, args, share->number, &own.n_nodes)
+            : spread_layout_nodes(share->layout, share->number, args->world_size, &own.n_nodes);
     if (nodes == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a spread job");
     own.nodes = nodes;
+    own.n_initial = 0;
     own.part = &part;
     own.round_bytes = 0;
     own.retain_rounds =
         MIN(args->retain_rounds > 0 ? args->retain_rounds : RETAIN_ROUNDS, INT32_MAX);
     own.retain_rounds++; /* a share can be one round ahead of the others */
     Gradfold__V1__Spread spread = GRADFOLD__V1__SPREAD__INIT;
-    SET(&spread, servers, shares->n);
-    SET(&spread, servers_hash, servers_hash(shares));
+    SET(&spread, servers, share->layout->n_shares);
+    SET(&spread, servers_hash, share->servers_hash);
     SET(&spread, model_nodes, (uint32_t)args->n_nodes);
     struct spec_message spec;
     Gradfold__V1__CreateJob create = GRADFOLD__V1__CREATE_JOB__INIT;
     gf_code code = spec_message_init(&spec, &own, error);
+    for (size_t id = 0; code == GF_OK && share->stored_rows != nullptr && id < args->n_nodes; id++)
+        if (share->stored_rows[id] > 0)
+            SET(spec.message.nodes[id], stored_rows, share->stored_rows[id]);
     spec.message.spread = &spread;
     create.spec = &spec.message;
+    Gradfold__V1__Request *message = REQUEST(create_job, CREATE_JOB, &create);
+    message->has_job_id = share->id != 0;
+    message->job_id = share->id;
     if (code == GF_OK)
-        code = shares_ask(shares, i, REQUEST(create_job, CREATE_JOB, &create), error);
+        code = call_submit(client, spread_link(client, args->name, share->number), message,
+                           args->timeout_ms, op, error);
     spec_message_free(&spec);
     free(nodes);
     return code;
@@ -354,8 +471,10 @@ static gf_code shares_create_range(struct shares *shares, const gf_job_args *arg
                                    gf_error *error)
 {
     gf_code code = GF_OK;
-    for (uint32_t i = first; i < end && code == GF_OK; i++)
-        code = share_create_start(shares, args, layout, i, error);
+    struct share_creation share = {
+        .args = args, .layout = layout, .servers_hash = servers_hash(shares)};
+    for (share.number = first; share.number < end && code == GF_OK; share.number++)
+        code = share_create_start(shares->client, &share, &shares->ops[share.number], error);
     for (uint32_t i = first; i < end && shares->ops[i] != NULL; i++) {
         gf_error reason;
         if (gf_op_wait(shares->ops[i], &reason) == GF_OK)
@@ -411,20 +530,17 @@ gf_code shares_create(gf_client *client, const gf_job_args *args, gf_job **job, 
     gf_code code = spec_message_init(&checked, args, error);
     if (code == GF_OK && spec_needs_optimizers(&checked.message))
         code = report(error, GF_INVALID_ARGUMENT,
-                      "a spread job cannot have an optimizer, raw ids or `init`, because it holds "
-                      "no weights");
+                      "an optimizer, `init` and `capacity` need a job with initial weights");
     spec_message_free(&checked);
     if (code == GF_OK)
-        code = check_rules(args, error);
+        code = shares_check_rules(args, error);
     if (code == GF_OK)
         code = spread_layout_init(&layout, args->nodes, args->n_nodes, shares.n, error);
     if (code == GF_OK) /* each connection to a name of several servers could reach another share */
         code = client_check_names(client, args->timeout_ms, error);
+    code = shares_name_job(code, "create", args->name, error);
     if (code == GF_OK)
-        code = shares_find(&shares, false, error);
-    if (code == GF_OK)
-        code = check_versions(&shares, error);
-    code = name_job(code, "create", args->name, error);
+        code = shares_survey(client, args, &(struct shares_survey){}, error);
     if (code == GF_OK)
         code = shares_create_all(&shares, args, &layout, job, error);
     shares_clear(&shares);
@@ -444,7 +560,7 @@ static gf_code check_has_begun(struct shares *shares, uint64_t round, gf_error *
                           "round %" PRIu64 " has not begun; round %" PRIu64 " is open", round,
                           open_round_of(shares->status[i])->round);
     shares_clear(shares);
-    return name_job(code, "close a round of", shares->name, error);
+    return shares_name_job(code, "close a round of", shares->name, error);
 }
 
 gf_code shares_close_round(gf_client *client, struct spread_job *job, uint64_t round,

@@ -17,6 +17,15 @@ void spec_message_free(struct spec_message *spec);
 /* Does the spec use something that only a server with HelloResult.takes_optimizers knows? */
 bool spec_needs_optimizers(const Gradfold__V1__JobSpec *spec);
 
+/* The shape of the tensor has been checked. */
+static inline uint64_t tensor_elements(const gf_tensor *tensor)
+{
+    uint64_t elements = 1;
+    for (size_t i = 0; i < tensor->ndim; i++)
+        elements *= tensor->shape[i];
+    return elements;
+}
+
 /* Is this initial tensor the ids of a table with raw ids, and not its rows? */
 bool spec_is_initial_ids(const gf_job_args *args, const gf_tensor *tensor);
 

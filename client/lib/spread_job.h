@@ -19,6 +19,8 @@ struct spread_job {
     struct list pushes;    /* the operations whose push is in flight */
     uint32_t flying;       /* pieces that the last push needed to cover the round trip */
 
+    struct held_export *export; /* belongs to the one thread that calls gf_pull_piece(); or NULL */
+
     char name[];
 };
 
@@ -36,3 +38,6 @@ static inline struct link *spread_link(gf_client *client, const char *job, uint3
 
 /* NULL is allowed. */
 void spread_job_release(struct spread_job *job);
+
+/* job_id: as in gf_push_args. GF_NOT_FOUND: it is that of a deleted job. */
+gf_code spread_job_check_id(const struct spread_job *job, uint64_t job_id, gf_error *error);

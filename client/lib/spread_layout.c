@@ -32,10 +32,13 @@ static const char *name_of(const gf_node *node)
     return node->name != NULL ? node->name : "";
 }
 
-/* Sets *total to the bytes of the nodes that have sums. */
-static gf_code keep_model(struct spread_layout *layout, const gf_node *given, size_t n,
-                          uint64_t *total, gf_error *error)
+gf_code spread_layout_keep_model(struct spread_layout *layout, const gf_node *given, size_t n,
+                                 uint32_t n_shares, uint64_t *total, gf_error *error)
 {
+    *layout = (struct spread_layout){.n_shares = n_shares};
+    if (n > SPREAD_NODES_MAX)
+        return report(error, GF_RESOURCE_EXHAUSTED, "%zu nodes; a spread job has at most %d", n,
+                      SPREAD_NODES_MAX);
     size_t n_dimensions = 0, n_chars = 1;
     for (size_t i = 0; i < n; i++) {
         n_dimensions += given[i].ndim;
@@ -116,11 +119,7 @@ gf_code spread_layout_init(struct spread_layout *layout, const gf_node *nodes, s
                            uint32_t n_shares, gf_error *error)
 {
     uint64_t total = 0;
-    *layout = (struct spread_layout){.n_shares = n_shares};
-    if (n > SPREAD_NODES_MAX)
-        return report(error, GF_RESOURCE_EXHAUSTED, "%zu nodes; a spread job has at most %d", n,
-                      SPREAD_NODES_MAX);
-    const gf_code code = keep_model(layout, nodes, n, &total, error);
+    const gf_code code = spread_layout_keep_model(layout, nodes, n, n_shares, &total, error);
     if (code != GF_OK)
         return code;
     const uint64_t share_bytes = howmany(total, n_shares);
@@ -139,6 +138,7 @@ void spread_layout_free(struct spread_layout *layout)
     free((void *)(uintptr_t)layout->model.nodes);
     free(layout->piece_begins);
     free(layout->slices);
+    free(layout->held);
 }
 
 /* The id makes the name unique, unless the model itself has such names. */

@@ -30,11 +30,15 @@ struct spread_layout {
     uint32_t n_pieces;
     uint32_t *piece_begins;      /* the first slice of each piece, and then the number of slices */
     struct spread_slice *slices; /* a frozen node has none, and any other has at least one */
+    struct held_cut *held; /* for each node, in place of pieces: see lib/held_layout.h; or NULL */
 };
 
 /* The nodes are copied. Call spread_layout_free() also after an error. */
 gf_code spread_layout_init(struct spread_layout *layout, const gf_node *nodes, size_t n,
                            uint32_t n_shares, gf_error *error);
+/* Its first half: sets only `model` and `n_shares`. *total: the bytes of the nodes that have sums. */
+gf_code spread_layout_keep_model(struct spread_layout *layout, const gf_node *nodes, size_t n,
+                                 uint32_t n_shares, uint64_t *total, gf_error *error);
 void spread_layout_free(struct spread_layout *layout);
 
 /* Returns the nodes of a share, which borrow from the layout. Free them with free(). NULL: there is

@@ -581,6 +581,28 @@ static gf_code spread_op_outcome(const gf_op *base, gf_error *error)
     return code;
 }
 
+static bool spread_op_push_result(const gf_op *base, gf_push_result *result)
+{
+    const struct spread_op *op = base->planned;
+    if (op->pushing.state == SIDE_ABSENT || op->pushing.outcome.code != GF_OK)
+        return false;
+    *result = (gf_push_result){.verdict = op->has_new_piece ? GF_ACCEPTED : GF_DUPLICATE,
+                               .ignored = op->push.ignored,
+                               .round = op->push.round};
+    return true;
+}
+
+static bool spread_op_pull_result(gf_op *base, gf_pull_result *result)
+{
+    struct spread_op *op = base->planned;
+    if (op->pulling.state == SIDE_ABSENT || op->pulling.outcome.code != GF_OK)
+        return false;
+    *result =
+        (gf_pull_result){.round = op->pull.round, .state = GF_ROUND_CLOSED, .view = op->pull.view};
+    op->pull.view = NULL;
+    return true;
+}
+
 static void spread_op_free(gf_op *base)
 {
     struct spread_op *op = base->planned;
@@ -594,6 +616,8 @@ static void spread_op_free(gf_op *base)
 static const struct op_plan spread_plan = {.start = spread_op_start,
                                            .cancel = spread_op_cancel,
                                            .outcome = spread_op_outcome,
+                                           .push_result = spread_op_push_result,
+                                           .pull_result = spread_op_pull_result,
                                            .free = spread_op_free};
 
 static gf_code side_begin(struct spread_op *op, struct side *side, uint64_t job_id,
@@ -601,12 +625,7 @@ static gf_code side_begin(struct spread_op *op, struct side *side, uint64_t job_
 {
     side->state = SIDE_RUNNING;
     side->deadline_ms = clock_after(op->begun_ms, client_timeout_ms(op->base->client, timeout_ms));
-    if (job_id == 0 || job_id == op->job->ids[0])
-        return GF_OK;
-    return report(error, GF_NOT_FOUND,
-                  "cannot find job '%.200s': it was deleted, and another job was created with this "
-                  "name. To use the new job, create or describe it first",
-                  op->job->name);
+    return spread_job_check_id(op->job, job_id, error);
 }
 
 gf_code spread_op_init(gf_op *base, struct spread_job *job, const gf_push_args *push,
@@ -664,26 +683,4 @@ gf_code spread_op_await_pushes(gf_client *client, const struct spread_job *job, 
             return report(error, GF_CLIENT_CANCELLED, "the call was interrupted");
     }
     return GF_OK;
-}
-
-bool spread_op_push_result(const gf_op *base, gf_push_result *result)
-{
-    const struct spread_op *op = base->planned;
-    if (op->pushing.state == SIDE_ABSENT || op->pushing.outcome.code != GF_OK)
-        return false;
-    *result = (gf_push_result){.verdict = op->has_new_piece ? GF_ACCEPTED : GF_DUPLICATE,
-                               .ignored = op->push.ignored,
-                               .round = op->push.round};
-    return true;
-}
-
-bool spread_op_pull_result(gf_op *base, gf_pull_result *result)
-{
-    struct spread_op *op = base->planned;
-    if (op->pulling.state == SIDE_ABSENT || op->pulling.outcome.code != GF_OK)
-        return false;
-    *result =
-        (gf_pull_result){.round = op->pull.round, .state = GF_ROUND_CLOSED, .view = op->pull.view};
-    op->pull.view = NULL;
-    return true;
 }

@@ -24,7 +24,3 @@ gf_code spread_op_init(gf_op *op, struct spread_job *job, const gf_push_args *pu
  * connection keeps a later request from overtaking them. */
 gf_code spread_op_await_pushes(gf_client *client, const struct spread_job *job, uint64_t round,
                                uint32_t timeout_ms, gf_error *error);
-
-/* Like gf_op_push_result() and gf_op_pull_result(), for a complete operation. */
-bool spread_op_push_result(const gf_op *op, gf_push_result *result);
-bool spread_op_pull_result(gf_op *op, gf_pull_result *result);

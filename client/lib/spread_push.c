@@ -48,15 +48,14 @@ static gf_code check_kind(const gf_push_args *args, gf_error *error)
     return GF_OK;
 }
 
-static gf_code refuse_tensor(const struct cutting *cutting, uint64_t node, const struct error *why,
-                             gf_error *error)
+gf_code spread_refuse_tensor(const struct tape *model, const gf_push_args *args, uint64_t node,
+                             const struct error *why, gf_error *error)
 {
-    const struct tape *model = &cutting->layout->model;
     const char *name = node < model->size ? model->nodes[node].name : "";
     return report(error, (gf_code)why->code,
-                  "cannot push to job '%.80s' as worker %" PRIu32 ": %.200s%s%.150s%s",
-                  cutting->args->job, cutting->args->worker, why->message,
-                  name[0] != '\0' ? " for '" : "", name, name[0] != '\0' ? "'" : "");
+                  "cannot push to job '%.80s' as worker %" PRIu32 ": %.200s%s%.150s%s", args->job,
+                  args->worker, why->message, name[0] != '\0' ? " for '" : "", name,
+                  name[0] != '\0' ? "'" : "");
 }
 
 static enum code take_tensor(struct cutting *cutting, const gf_tensor *tensor, struct error *why)
@@ -81,8 +80,8 @@ static enum code take_tensor(struct cutting *cutting, const gf_tensor *tensor, s
     return CODE_OK;
 }
 
-/* Adds the tensor to *hash. Of a quantized tensor, only the scales can be NaN. */
-static enum code scan_tensor(const gf_tensor *tensor, uint64_t elements, bool rejects_non_finite,
+/* Of a quantized tensor, only the scales can be NaN. */
+enum code spread_scan_tensor(const gf_tensor *tensor, uint64_t elements, bool rejects_non_finite,
                              uint64_t *hash, struct error *why)
 {
     const enum dtype dtype = (enum dtype)tensor->dtype;
@@ -91,10 +90,12 @@ static enum code scan_tensor(const gf_tensor *tensor, uint64_t elements, bool re
     const uint64_t bytes = dtype_array_bytes(dtype, elements), size = dtype_size(searched);
     const uint64_t end = has_scales ? dtype_scales_bytes(dtype, elements) : bytes;
     const uint64_t head[] = {tensor->node, (uint64_t)dtype};
-    *hash = xxh3(head, sizeof head, *hash);
+    if (hash != nullptr)
+        *hash = xxh3(head, sizeof head, *hash);
     for (uint64_t at = 0; at < bytes; at += SCAN_BYTES) {
         const uint8_t *data = (const uint8_t *)tensor->data + at;
-        *hash = xxh3(data, MIN(bytes - at, SCAN_BYTES), *hash);
+        if (hash != nullptr)
+            *hash = xxh3(data, MIN(bytes - at, SCAN_BYTES), *hash);
         if (!rejects_non_finite || at >= end)
             continue;
         const int64_t bad = fold_find_non_finite(searched, data, MIN(end - at, SCAN_BYTES) / size);
@@ -115,15 +116,15 @@ static gf_code check_and_stamp(struct cutting *cutting, bool rejects_non_finite,
     struct error why;
     for (size_t i = 0; i < args->n_tensors; i++)
         if (take_tensor(cutting, &args->tensors[i], &why) != CODE_OK)
-            return refuse_tensor(cutting, args->tensors[i].node, &why, error);
+            return spread_refuse_tensor(model, args, args->tensors[i].node, &why, error);
     const bool has_tensors = args->n_tensors > cutting->push->ignored;
     const uint32_t head[] = {args->worker, has_tensors ? MAX(args->weight, 1) : 0};
     uint64_t hash = xxh3(head, sizeof head, 0);
     for (size_t node = 0; node < model->size; node++)
         if (cutting->of_node[node] != NULL &&
-            scan_tensor(cutting->of_node[node], model->nodes[node].elements, rejects_non_finite,
-                        &hash, &why) != CODE_OK)
-            return refuse_tensor(cutting, node, &why, error);
+            spread_scan_tensor(cutting->of_node[node], model->nodes[node].elements,
+                               rejects_non_finite, &hash, &why) != CODE_OK)
+            return spread_refuse_tensor(model, args, node, &why, error);
     for (int i = 0; i < STAMP_HAS_TENSORS; i++)
         stamp[i] = (double)(uint16_t)(hash >> (16 * i));
     stamp[STAMP_HAS_TENSORS] = has_tensors;
@@ -132,44 +133,38 @@ static gf_code check_and_stamp(struct cutting *cutting, bool rejects_non_finite,
 
 /* -- Pieces ------------------------------------------------------------------------------------ */
 
-/* A slice of a quantized tensor has its own scales in front of its codes. */
-static bool needs_copy(const struct cutting *cutting, const gf_tensor *tensor)
-{
-    return cutting->args->copy || dtype_has_scales((enum dtype)tensor->dtype);
-}
-
 static uint64_t bytes_to_copy(const struct cutting *cutting)
 {
     uint64_t bytes = 0;
     for (size_t node = 0; node < cutting->layout->model.size; node++) {
         const gf_tensor *tensor = cutting->of_node[node];
-        if (tensor != NULL && needs_copy(cutting, tensor))
+        if (tensor != NULL && spread_needs_copy(cutting->args, tensor))
             bytes += dtype_array_bytes((enum dtype)tensor->dtype,
                                        cutting->layout->model.nodes[node].elements);
     }
     return bytes;
 }
 
-static void append(struct cutting *cutting, const uint8_t *data, uint64_t bytes)
+static void append(uint8_t **room, const uint8_t *data, uint64_t bytes)
 {
-    memcpy(cutting->room, data, bytes);
-    cutting->room += bytes;
+    memcpy(*room, data, bytes);
+    *room += bytes;
 }
 
-static const void *slice_data(struct cutting *cutting, const gf_tensor *tensor, struct cut cut)
+const void *spread_slice_data(const struct tape *model, const gf_push_args *args,
+                              const gf_tensor *tensor, struct cut cut, uint8_t **room)
 {
     if (cut.elements == 0)
         return NULL;
     const enum dtype dtype = (enum dtype)tensor->dtype;
-    const uint8_t *scales = tensor->data, *copy = cutting->room;
-    const uint8_t *elements =
-        scales + dtype_scales_bytes(dtype, cutting->layout->model.nodes[cut.array].elements) +
-        dtype_elements_bytes(dtype, cut.first);
-    if (!needs_copy(cutting, tensor))
+    const uint8_t *scales = tensor->data, *copy = *room;
+    const uint8_t *elements = scales + dtype_scales_bytes(dtype, model->nodes[cut.array].elements) +
+                              dtype_elements_bytes(dtype, cut.first);
+    if (!spread_needs_copy(args, tensor))
         return elements;
-    append(cutting, scales + dtype_scales_bytes(dtype, cut.first),
+    append(room, scales + dtype_scales_bytes(dtype, cut.first),
            dtype_scales_bytes(dtype, cut.elements));
-    append(cutting, elements, dtype_elements_bytes(dtype, cut.elements));
+    append(room, elements, dtype_elements_bytes(dtype, cut.elements));
     return copy;
 }
 
@@ -206,8 +201,10 @@ static gf_code make_piece(struct cutting *cutting, gf_client *client, const stru
     spread_slice_each (slice, layout, piece) {
         const gf_tensor *whole = cutting->of_node[slice->cut.array];
         if (whole != NULL)
-            tensors[args.n_tensors++] = (gf_tensor){slice->node, whole->dtype, &slice->cut.elements,
-                                                    1, slice_data(cutting, whole, slice->cut)};
+            tensors[args.n_tensors++] =
+                (gf_tensor){slice->node, whole->dtype, &slice->cut.elements, 1,
+                            spread_slice_data(&layout->model, cutting->args, whole, slice->cut,
+                                              &cutting->room)};
     }
     return share_push_new(client, job, piece % layout->n_shares, args,
                           &cutting->push->pieces[piece], error);

@@ -31,3 +31,22 @@ void spread_push_free(struct spread_push *push, const struct spread_job *job);
 gf_code spread_push_final(const struct spread_push *push, gf_client *client,
                           const struct spread_job *job, uint32_t share, struct request **request,
                           gf_error *error);
+
+/* -- Also for lib/held_push.h -- */
+
+/* Searches the tensor for NaNs, and adds it to *hash, unless that is NULL. */
+enum code spread_scan_tensor(const gf_tensor *tensor, uint64_t elements, bool rejects_non_finite,
+                             uint64_t *hash, struct error *why);
+
+gf_code spread_refuse_tensor(const struct tape *model, const gf_push_args *args, uint64_t node,
+                             const struct error *why, gf_error *error);
+
+/* A slice of a quantized tensor has its own scales in front of its codes. */
+static inline bool spread_needs_copy(const gf_push_args *args, const gf_tensor *tensor)
+{
+    return args->copy || dtype_has_scales((enum dtype)tensor->dtype);
+}
+
+/* Returns the data of a slice. If that needs a copy, makes it at *room, and moves *room behind it. */
+const void *spread_slice_data(const struct tape *model, const gf_push_args *args,
+                              const gf_tensor *tensor, struct cut cut, uint8_t **room);

@@ -1,6 +1,7 @@
 /* Push, pull, or both: the blocking and the asynchronous functions. */
 #include <string.h>
 
+#include "lib/held_op.h"
 #include "lib/lent_ranges.h"
 #include "lib/op.h"
 #include "lib/own_pushes.h"
@@ -154,7 +155,9 @@ static gf_code transfer_submit(gf_client *client, const gf_push_args *push,
         spread_job_release(spread);
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for an operation");
     }
-    if (spread != NULL)
+    if (spread != NULL && spread->layout.held != nullptr)
+        code = held_op_init(made, spread, push, pull, error);
+    else if (spread != NULL)
         code = spread_op_init(made, spread, push, pull, error);
     else
         code = transfer_add_requests(made, push != NULL ? &push_args : NULL,
@@ -244,7 +247,7 @@ gf_code gf_push_pull_submit(gf_client *client, const gf_push_args *push, const g
 bool gf_op_push_result(gf_op *op, gf_push_result *result)
 {
     if (op->plan != NULL)
-        return gf_op_test(op) && spread_op_push_result(op, result);
+        return gf_op_test(op) && op->plan->push_result(op, result);
     if (op->push == NULL || !gf_op_test(op) || op->push->outcome.code != GF_OK)
         return false;
     push_result(op->push, result);
@@ -254,7 +257,7 @@ bool gf_op_push_result(gf_op *op, gf_push_result *result)
 bool gf_op_pull_result(gf_op *op, gf_pull_result *result)
 {
     if (op->plan != NULL)
-        return gf_op_test(op) && spread_op_pull_result(op, result);
+        return gf_op_test(op) && op->plan->pull_result(op, result);
     if (op->pull == NULL || !gf_op_test(op) || op->pull->outcome.code != GF_OK)
         return false;
     pull_take_result(op->pull, result);

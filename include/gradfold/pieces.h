@@ -11,12 +11,14 @@
 typedef struct gf_piece_range {
     bool begins; /* pins the newest version. Each other piece lies behind the one before */
     uint64_t first_element;
-    uint64_t elements; /* of all nodes together */
+    uint64_t elements;  /* of all nodes together */
+    uint64_t *versions; /* of a spread job: gets that of each server of the list; NULL is allowed */
 } gf_piece_range;
 
 /* Pulls a piece of one version while the rounds go on. The gradients have ascending nodes, none of
  * them empty, and each has the `bytes` of its share of the piece. The server keeps the version until
- * its last byte is pulled, or until the handle is closed.
+ * its last byte is pulled, or until the handle is closed. Of a spread job, the result has the
+ * largest version, a step count is the largest one, and no piece may skip a part of an array.
  *
  * GF_STALE_ROUND: the server has given up the version, so the export must begin again. */
 GF_API gf_code gf_pull_piece(gf_client *client, const gf_pull_args *args,

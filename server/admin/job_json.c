@@ -70,7 +70,22 @@ static void write_workers(struct text *out, const char *key, const struct round 
     text_add(out, "]");
 }
 
-/* The first nodes of a share describe the model, and those with `expected` have sums. */
+/* A list, to which a client adds the other shares. */
+static void write_held_share(struct text *out, const struct part *part)
+{
+    const struct rows_in_use rows = id_tables_count(part);
+    uint64_t fixed_rows = 0;
+    for (const struct node *n = part->tape.nodes; n < part->tape.nodes + part->tape.size; n++)
+        fixed_rows += n->rows > 0 ? n->shape[0] : 0;
+    text_format(out, ",\"held\":[{\"share\":%u", part->number);
+    text_number(out, "weights_bytes", part->grads_bytes + rows.weights_bytes);
+    text_number(out, "rows", fixed_rows + rows.stored);
+    if (part->weights != nullptr)
+        text_number(out, "version", weights_version(part));
+    text_add(out, "}]");
+}
+
+/* The first nodes of a share of sums describe the model, and those with `expected` have sums. */
 static void write_spread(struct text *out, const struct part *part)
 {
     const struct round *open = part->deleted ? NULL : round_open(part);
@@ -80,7 +95,9 @@ static void write_spread(struct text *out, const struct part *part)
     text_format(out, ",\"spread\":{\"shares\":[%u]", part->number);
     text_number(out, "servers", part->spread.servers);
     text_number(out, "nodes", part->spread.model_nodes);
-    text_number(out, "gradient_bytes", bytes);
+    text_number(out, "gradient_bytes", part->rules.holds_weights ? part->grads_bytes : bytes);
+    if (part->rules.holds_weights)
+        write_held_share(out, part);
     text_format(out, ",\"slowest\":{\"share\":%u", part->number);
     text_number(out, "exchange_ms", usual_exchange_ms(part));
     text_add(out, "}");

@@ -49,14 +49,13 @@ enum {
     LIMIT_CLOSING_ROUNDS = 256,
     LIMIT_RETAINED_WORKERS = 32 * LIMIT_WORLD_SIZE, /* upper limit of retain_rounds × world_size */
     LIMIT_DISPLACED_PUSHES = 1024,                  /* of a part: see core/rounds/last_pushes.h */
-    LIMIT_PIECE_BYTES = 4 << 20,      /* of one pull of an export, for the same reason as below */
-    STALLED_EXPORT_MS = 10 * 1000,    /* see core/requests/exports.h */
-    LIMIT_INITIAL_BYTES = 4 << 20,    /* of one push, which is copied with the core's mutex held */
-    LIMIT_PUSHED_IDS = (1 << 24) - 1, /* of one contribution to a table */
-    LIMIT_PULLED_IDS = 500 * 1000,    /* of one pull, whose header has them */
-    LIMIT_ID_TABLES = 4096,           /* of a part: tables with raw ids */
-    LIMIT_ROW_BYTES = 1 << 28,        /* of such a table */
-    TRACED_WORKERS = 256,             /* a round keeps details of at most this many workers */
+    LIMIT_PIECE_BYTES = 4 << 20,   /* of one pull of an export, for the same reason as below */
+    STALLED_EXPORT_MS = 10 * 1000, /* see core/requests/exports.h */
+    LIMIT_INITIAL_BYTES = 4 << 20, /* of one push, which is copied with the core's mutex held */
+    LIMIT_PULLED_IDS = 500 * 1000, /* of one pull, whose header has them */
+    LIMIT_ID_TABLES = 4096,        /* of a part: tables with raw ids */
+    LIMIT_ROW_BYTES = 1 << 28,     /* of such a table */
+    TRACED_WORKERS = 256,          /* a round keeps details of at most this many workers */
 };
 /* Nodes and their dimensions, in all waiting pulls of a job. To answer them takes a second. */
 #define LIMIT_WAITING_NUMBERS (UINT64_C(1) << 25)

@@ -79,7 +79,8 @@ static enum code check_counts(const struct core *core, const struct job *job, st
 static enum code check_share_is_alone(const struct job *job, const struct part *part,
                                       struct error *error)
 {
-    if (job != NULL && (part_is_share(part) || part_is_share(job_main_part(job))))
+    if (job != NULL &&
+        (part_is_share(part) || (part_is_share(job_main_part(job)) && !part->internal)))
         return error_set(error, CODE_ALREADY_EXISTS,
                          "the job exists, and a spread job cannot have parts. Choose a different "
                          "name");

@@ -117,7 +117,7 @@ static bool may_abandon(const struct elastic_job *elastic)
 static bool is_unused_share(const struct part *part)
 {
     const struct round *open = round_open(part);
-    return part_is_share(part) && open->number == 0 && open->pushes == 0;
+    return part_is_share(part) && open->number == part->rules.holds_weights && open->pushes == 0;
 }
 
 /* The other shares would be useless, and would keep their memory and the job's name. */

@@ -22,6 +22,13 @@ static enum code refuse_claim(const struct part *part, const struct id_table *ta
 {
     if (table->index.count <= id_table_capacity(part, table))
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
+    if (part_is_share(part) && id_table_capacity(part, table) < ID_INDEX_ROWS_MAX)
+        return error_set(error, CODE_RESOURCE_EXHAUSTED,
+                         "node %" PRIu32 ": the new ids would exceed the capacity of the table "
+                         "'%.60s', which is %" PRIu64 ". Create the job again with a larger "
+                         "capacity, which keeps the model",
+                         table->node, part->tape.nodes[table->node].name,
+                         (uint64_t)part->held[table->node].capacity);
     return error_set(error, CODE_RESOURCE_EXHAUSTED,
                      "node %" PRIu32 ": the table '%.60s' has %" PRIu64 " rows, and the new ids "
                      "would exceed its capacity of %" PRIu64 ". %s",

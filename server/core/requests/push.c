@@ -54,6 +54,7 @@
 #include "core/rounds/weights.h"
 #include "core/state.h"
 #include "fold/packed.h"
+#include "fold/table_check.h"
 
 /* An offer while it is checked. Each offer_*() function either begins an intake, or replies, or
  * returns the code of reply->error, with which push_offer() then refuses the push. */

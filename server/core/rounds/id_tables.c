@@ -3,6 +3,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/row_shares.h"
 #include "core/rounds/memory.h"
 #include "core/rounds/results.h"
 
@@ -17,7 +18,9 @@ static uint64_t row_bytes(const struct part *part, const struct id_table *table,
 
 uint64_t id_table_capacity(const struct part *part, const struct id_table *table)
 {
-    return least(part->held[table->node].capacity, ID_INDEX_ROWS_MAX);
+    const uint64_t whole = part->held[table->node].capacity;
+    return least(part_is_share(part) ? capacity_of_share(whole, part->spread.servers) : whole,
+                 ID_INDEX_ROWS_MAX);
 }
 
 void id_table_fit_capacity(struct part *part, const struct id_table *table)
@@ -170,7 +173,8 @@ struct rows_in_use id_tables_count(const struct part *part)
         const struct id_table *table = &part->id_tables[i];
         const uint64_t stored = table->stored, capacity = id_table_capacity(part, table);
         rows.stored += stored;
-        rows.capacity += capacity;
+        rows.capacity += least(part->held[table->node].capacity,
+                               ID_INDEX_ROWS_MAX * most(part->spread.servers, 1));
         rows.weights_bytes += stored * row_bytes(part, table, ARRAY_WEIGHTS);
         rows.fullest_percent = most(rows.fullest_percent, stored * 100 / capacity);
     }

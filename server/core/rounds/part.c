@@ -237,6 +237,24 @@ static uint64_t model_nodes(struct spread spread, size_t n_nodes)
     return spread.servers > 0 ? spread.model_nodes : n_nodes;
 }
 
+/* The user knows the shapes of the model, and not those of the slices: see lib/held_layout.h. */
+static enum code compare_model_shapes(const struct part *part, const struct part_spec *spec,
+                                      struct error *error)
+{
+    char is[SHAPE_TEXT_MAX], asked[SHAPE_TEXT_MAX];
+    const size_t n = part->spread.model_nodes;
+    for (size_t i = 0; i < n && spec->n_nodes == 2 * n; i++) {
+        const struct node *a = &part->tape.nodes[n + i];
+        const struct node_spec *b = &spec->nodes[n + i];
+        if (a->ndim > 0 && b->ndim > 0 && !shape_equal(a->shape, a->ndim, b->shape, b->ndim))
+            return error_set(error, CODE_ALREADY_EXISTS,
+                             "the job exists with a different spec: node %zu: shape is %s, not %s",
+                             i, shape_text(is, a->shape + 1, a->ndim - 1),
+                             shape_text(asked, b->shape + 1, b->ndim - 1));
+    }
+    return CODE_OK;
+}
+
 static enum code compare_spec(const struct part *part, const struct part_spec *spec,
                               struct error *error)
 {
@@ -286,6 +304,8 @@ static enum code compare_spec(const struct part *part, const struct part_spec *s
                              "the job exists with a different spec: %s is %" PRIu64
                              ", not %" PRIu64,
                              scalars[i].what, scalars[i].is, scalars[i].asked);
+    if (is->holds_weights && compare_model_shapes(part, spec, error) != CODE_OK)
+        return CODE_ALREADY_EXISTS;
     for (size_t i = 0; i < least(part->tape.size, spec->n_nodes); i++)
         if (compare_node(&part->tape.nodes[i], &spec->nodes[i], i, error) != CODE_OK)
             return CODE_ALREADY_EXISTS;
@@ -314,6 +334,11 @@ enum code part_check_client(const struct part *part, const struct event *event, 
     if (part_has_optimizers(part) && event->peer->lacks_optimizers)
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "job '%.200s' has an optimizer, which needs a client newer than 0.19.0. "
+                         "Upgrade gradfold on this machine",
+                         part->job->name);
+    if (part_is_share(part) && part->rules.holds_weights && event->peer->lacks_optimizers)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "job '%.200s' has spread weights, which need a client newer than 0.19.0. "
                          "Upgrade gradfold on this machine",
                          part->job->name);
     if (!part_is_share(part) || event->knows_spread)

@@ -9,6 +9,7 @@
 #include "base/checked.h"
 #include "base/shape.h"
 #include "core/rounds/optimizer_check.h"
+#include "fold/table_check.h"
 
 size_t name_span(const char *name)
 {
@@ -273,9 +274,9 @@ static enum code check_weights_node(const struct node_spec *n, struct error *err
         return error_set(error, CODE_INVALID_ARGUMENT,
                          "weights cannot be frozen, and have no `expected`. Weights that get no "
                          "push stay as they are");
-    if (n->rows > LIMIT_PUSHED_IDS || (n->rows > 0 && n->ndim == 0))
+    if (n->rows > PUSHED_IDS_MAX || (n->rows > 0 && n->ndim == 0))
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "a table has a dimension, and `rows` is at most %d", LIMIT_PUSHED_IDS);
+                         "a table has a dimension, and `rows` is at most %d", PUSHED_IDS_MAX);
     return CODE_OK;
 }
 
@@ -321,10 +322,15 @@ static enum code check_share(const struct part_spec *s, struct error *error)
                          "a share has the number of one of at most %d servers, has more nodes than "
                          "its model, and retains two rounds or more",
                          LIMIT_SERVERS);
-    if (s->name[0] != '\0' || s->is_elastic || s->internal || r->holds_weights ||
-        (r->quorum != 0 && r->quorum != r->world_size))
+    const uint32_t quorum = r->quorum != 0 ? r->quorum : r->world_size;
+    if (s->name[0] != '\0' || s->is_elastic || s->internal ||
+        quorum != (r->holds_weights ? 1 : r->world_size))
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "a share is a plain part without a name, a quorum and weights");
+                         "a share is a plain part without a name. Its quorum is 1 if it holds "
+                         "weights, and else all workers");
+    if (r->holds_weights && s->n_nodes != 2 * (size_t)s->spread.model_nodes)
+        return error_set(error, CODE_INVALID_ARGUMENT,
+                         "a share of held weights has two nodes for each node of its model");
     return CODE_OK;
 }
 

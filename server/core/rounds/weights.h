@@ -55,10 +55,6 @@ static inline const unsigned char *term_rows(const struct term *term)
     return (const unsigned char *)(push->row_numbers + push->row_numbers[term - push->terms]);
 }
 
-/* Like grad_decide_list(), for a tape with tables. *n_ids: how many valid tensors are ids. */
-MUST_USE size_t tables_decide_list(const struct tape *tape, const struct contribution *list,
-                                   size_t n, size_t *n_ids, struct error *error);
-
 /* Checks that n ids name rows of the table. */
 MUST_USE enum code table_check_ids(const struct part *part, uint32_t node, const unsigned char *ids,
                                    uint64_t n, struct error *error);

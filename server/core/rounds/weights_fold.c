@@ -1,4 +1,5 @@
 #include "core/rounds/weights_fold.h"
+#include "base/row_shares.h"
 
 #include <stdlib.h>
 #include <string.h>
@@ -151,9 +152,12 @@ static void fill_table(const struct batch *batch, const struct fold_item *item)
 {
     const struct node *node = first_node(batch, item);
     const uint64_t bytes = node->width * dtype_size(node->dtype);
-    for (uint64_t row = 0; row < node->shape[0] && bytes > 0; row++)
-        arrays_first_row(batch->round->part, item->node_id, row,
-                         (unsigned char *)item->out + row * bytes);
+    const struct part *part = batch->round->part;
+    for (uint64_t row = 0; row < node->shape[0] && bytes > 0; row++) {
+        const uint64_t id =
+            part_is_share(part) ? row_of_share(row, part->number, part->spread.servers) : row;
+        arrays_first_row(part, item->node_id, id, (unsigned char *)item->out + row * bytes);
+    }
 }
 
 static void fold_table(const struct batch *batch, struct fold_item *item)

@@ -359,7 +359,7 @@ def test_closing_the_client_ends_a_call_that_waits(servers, job):
     ("words", "options"),
     [
         ("quorum", {"quorum": 1}),
-        ("Several tables can be several jobs", {"initial": model(1)}),
+        ("unless its quorum is 1", {"initial": model(1)}),
         ("expected", {"nodes": [Node("w", (4,), expected=2)]}),
         ("parts", {"name": gradfold.Part("some", "part", 1)}),
         ("error_feedback", {"error_feedback": True, "accumulation": "in_order"}),

@@ -225,7 +225,7 @@ static void a_push_with_wrong_rates_changes_nothing(void **state)
     assert_scalars(*state, args.name, (float[]){0, 0, 0});
 }
 
-static void a_spread_job_takes_no_optimizer_and_no_rate(void **state)
+static void a_spread_job_of_sums_takes_no_optimizer_and_no_rate(void **state)
 {
     const gf_node scalars[] = {
         {.dtype = GF_F32}, {.dtype = GF_F32}, {.dtype = GF_F32}, {.dtype = GF_F32}};
@@ -235,7 +235,7 @@ static void a_spread_job_takes_no_optimizer_and_no_rate(void **state)
     args.spread = true;
     gf_error error;
     assert_int_equal(gf_job_create(*state, &args, nullptr, &error), GF_INVALID_ARGUMENT);
-    assert_non_null(strstr(error.message, "a spread job cannot have an optimizer"));
+    assert_non_null(strstr(error.message, "need a job with initial weights"));
     args.optimizer = nullptr;
     assert_int_equal(gf_job_create(*state, &args, nullptr, nullptr), GF_OK);
     gf_push_args push = push_with_rates(args.name, &(gf_rate){1, 1}, 1);
@@ -252,7 +252,7 @@ int main(void)
         cmocka_unit_test(wrong_initial_rows_create_nothing),
         cmocka_unit_test(rates_are_copied_and_may_have_any_order),
         cmocka_unit_test(a_push_with_wrong_rates_changes_nothing),
-        cmocka_unit_test(a_spread_job_takes_no_optimizer_and_no_rate),
+        cmocka_unit_test(a_spread_job_of_sums_takes_no_optimizer_and_no_rate),
     };
     return cmocka_run_group_tests(tests, connect_client, close_client);
 }

@@ -1,0 +1,10 @@
+/* Checks a whole push to spread weights, and makes one request of it for each share. Each request
+ * has all tensors, even empty ones, so that all shares agree on step counts and on a mean's weight. */
+#pragma once
+
+#include "lib/spread_job.h"
+
+/* Sets requests[share], which are not submitted, and *copies, to which they point. The caller frees
+ * all that is set, also after an error. */
+gf_code held_push_new(gf_client *client, const struct spread_job *job, const gf_push_args *args,
+                      struct request *requests[static SERVERS_MAX], void **copies, gf_error *error);
