@@ -1,11 +1,11 @@
 # A pool of servers for spread jobs. SERVERS is their number. docs/spread.md is the guide.
 #
 #   export COMPOSE_FILE=deploy/pool/compose.yaml SERVERS=3
-#   docker compose up --build --detach --wait server
+#   docker compose up --build --detach --wait server backup
 #   docker compose run --rm worker python3 /src/PROGRAM
 #
 # Compose names the containers gradfold-pool-server-1, -2 and so on, which gives the ordered list.
-# The list decides where a job is stored, so keep SERVERS as long as you need the jobs.
+# The list decides where a job is stored, so export your jobs before you change SERVERS.
 name: gradfold-pool
 
 x-list: &list "${COMPOSE_PROJECT_NAME}-server-{1..${SERVERS:?set it to the number of servers}}:7433"
@@ -47,6 +47,32 @@ services:
     read_only: true
     cap_drop: [ALL]
 
+  # Exports each job to the volume "backups". A file is replaced only by a complete one.
+  backup:
+    image: gradfoldd
+    pull_policy: never
+    restart: unless-stopped
+    depends_on: [server]
+    environment:
+      GRADFOLD_SERVER: *list
+      GRADFOLD_TOKEN_FILE: /identity/root.token
+    entrypoint: [bash, -c]
+    command:
+      - |
+        while sleep ${BACKUP_EVERY:-1h}; do
+          for job in $$(gradfoldctl jobs); do
+            gradfoldctl export --force -- "$$job" "$$job.safetensors"
+          done
+        done
+    healthcheck: {disable: true} # that of the image is for a server
+    volumes:
+      - identity:/identity:ro
+      - backups:/var/lib/gradfold # the image's user owns this directory
+    working_dir: /var/lib/gradfold
+    init: true
+    read_only: true
+    cap_drop: [ALL]
+
   # Runs your program. It sees the current directory as /src, and can write to /results.
   worker:
     build:
@@ -68,6 +94,7 @@ services:
     cap_drop: [ALL]
 
 volumes:
+  backups:
   identity:
   results:
   state:

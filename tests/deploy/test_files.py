@@ -358,6 +358,9 @@ class Kubernetes(unittest.TestCase):
             pods = [f"gradfold-{first + i}.{spec['serviceName']}:7433" for i in range(count)]
             servers = objects["ConfigMap", "gradfold-workers"]["data"]["GRADFOLD_SERVER"]
             self.assertEqual(spec["replicas"], count)
+            backup = objects["CronJob", "gradfold-backup"]["spec"]["jobTemplate"]["spec"]
+            images = [one["template"]["spec"]["containers"][0]["image"] for one in (backup, spec)]
+            self.assertEqual(*images)
             self.assertEqual(run("bash", "-c", f"echo {servers}").stdout.split(), pods)
 
     def test_the_image_has_the_version_of_the_server(self):

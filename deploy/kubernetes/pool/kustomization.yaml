@@ -3,9 +3,10 @@
 #
 # With the count 4, the pods are gradfold-1 to gradfold-4, each with its own volume, and the
 # ConfigMap "gradfold-workers" has GRADFOLD_SERVER=gradfold-{1..4}.gradfold:7433. The list decides
-# where a job is stored, so change the count only when the servers have no jobs that you need.
+# where a job is stored, so export the jobs that you need before you change the count.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
+resources: [backup.yaml]
 replicas:
   - {name: gradfold, count: 4}
 patches:

@@ -4,10 +4,12 @@
 
 import contextlib
 import json
+import os
 import re
 import shutil
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -381,15 +383,28 @@ def test_the_shares_of_a_dead_creator_are_replaced(servers, pool, name):
     assert values(pool, pool.create_job(name, SMALL, initial={}, **HELD)) == [0]
 
 
-@pytest.mark.parametrize("lost", range(3))
-def test_an_export_restores_the_model_after_the_loss_of_a_directory(tmp_path, lost):
+def run_backup_script(recipe, address, folder):
+    """Runs one turn of the script that a recipe runs on a schedule."""
+    text = (Path(__file__).parents[3] / "deploy" / recipe).read_text()
+    script = re.findall(r"- \|\n(.*?)\n +(?:healthcheck|workingDir|volumes):", text, re.S)[-1]
+    script = "sleep() { ((turns++ == 0)); }\n" + script.replace("$$", "$")
+    variables = {"PATH": f"{BUILD}/bin:{os.environ['PATH']}", "GRADFOLD_SERVER": address}
+    subprocess.run(["bash", "-ec", script], cwd=folder, env=os.environ | variables, check=True)
+
+
+@pytest.mark.parametrize(
+    ("lost", "recipe"),
+    [(0, "pool/compose.yaml"), (1, "kubernetes/pool/backup.yaml"), (2, "pool/compose.yaml")],
+)
+def test_a_backup_restores_the_model_after_the_loss_of_a_directory(tmp_path, lost, recipe):
     with contextlib.ExitStack() as stack:
         pool = [stack.enter_context(checked_server(state_dir=tmp_path / f"{i}")) for i in range(3)]
         address = ",".join(one.address for one in pool)
         with gradfold.connect(address) as client:
             job = client.create_job("model", SMALL, initial=ones(), **HELD)
+            run_backup_script(recipe, address, tmp_path)
             client.push_pull(job, None, 0, None, ones())
-        ctl(address, "export", "model", tmp_path / "backup")
+            run_backup_script(recipe, address, tmp_path)
         pool[lost].kill()
         shutil.rmtree(tmp_path / f"{lost}")
         pool[lost].start()
@@ -397,7 +412,7 @@ def test_an_export_restores_the_model_after_the_loss_of_a_directory(tmp_path, lo
             with pytest.raises(gradfold.NotFound, match="lost its state.*gradfoldctl import"):
                 client.create_job("model", SMALL, initial=ones(), **HELD)
             ctl(address, "delete", "model")
-            ctl(address, "import", "model", tmp_path / "backup")
+            ctl(address, "import", "model", tmp_path / "model.safetensors")
             job = client.create_job("model", SMALL, initial=ones(), **HELD)
             client.push(job, None, 0, None, ones(), final=True)
             assert (values(client, job), client.pull(job).round) == ([3], 2)
