@@ -26,9 +26,10 @@ gf_code held_layout_init(struct spread_layout *layout, const gf_node *nodes, siz
     for (size_t id = 0; id < n; id++) {
         struct node *node = (struct node *)(uintptr_t)&layout->model.nodes[id];
         const gf_optimizer *optimizer = nodes[id].optimizer ? nodes[id].optimizer : of_job;
-        layout->held[id] = (struct held_cut){.has_raw_ids = nodes[id].capacity > 0,
-                                             .is_rowwise = optimizer && optimizer->rowwise,
-                                             .first_share = (uint32_t)(blocks % n_shares)};
+        layout->held[id] =
+            (struct held_cut){.has_raw_ids = nodes[id].capacity > 0 && nodes[id].rows > 0,
+                              .is_rowwise = optimizer && optimizer->rowwise,
+                              .first_share = (uint32_t)(blocks % n_shares)};
         node->rows = (uint32_t)nodes[id].rows;
         if (node->rows == 0)
             blocks += howmany(node->elements, CUT_ELEMENTS);

@@ -301,6 +301,9 @@ static gf_code shares_learn(const struct shares *shares, const uint64_t *ids,
 {
     gf_client *client = shares->client;
     const size_t name_bytes = strlen(shares->name) + 1;
+    for (size_t id = 0; job->holds_weights && id < n_nodes; id++)
+        if (nodes[id].dtype != GF_F32 && nodes[id].dtype != GF_F64)
+            return report(error, GF_CLIENT_PROTOCOL, "the weights of node %zu are no floats", id);
     struct spread_job *spread = calloc(1, sizeof *spread + name_bytes);
     if (spread == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a spread job");

@@ -116,12 +116,60 @@ static void operations_outlive_their_handle(void **state)
     gf_op_free(op);
 }
 
+static void held_rows_reach_the_memory_of_a_handle_that_did_not_know_the_job(void **state)
+{
+    const gf_node table = {
+        .dtype = GF_F32, .shape = (uint64_t[]){0}, .ndim = 1, .rows = 2, .capacity = 9};
+    const gf_job_args args = {.size = sizeof args,
+                              .name = "held",
+                              .nodes = &table,
+                              .n_nodes = 1,
+                              .world_size = 1,
+                              .holds_weights = true,
+                              .spread = true};
+    const uint64_t two[] = {2};
+    const gf_tensor rows[] = {{0, GF_I64, two, 1, (int64_t[]){-7, -7}},
+                              {0, GF_F32, two, 1, (float[]){1, 2}}};
+    const gf_push_args push = {.size = sizeof push,
+                               .job = "held",
+                               .round = GF_OPEN_ROUND,
+                               .sequence = GF_NEW_SEQUENCE,
+                               .final = true,
+                               .tensors = rows,
+                               .n_tensors = 2};
+    float row = 0;
+    int64_t id = 0;
+    gf_gradient stored[] = {{.data = &row, .bytes = sizeof row},
+                            {.node = GF_IDS_OF(0), .data = &id, .bytes = sizeof id}};
+    const gf_pull_args pull = {.size = sizeof pull,
+                               .job = "held",
+                               .round = GF_NEWEST_ROUND,
+                               .gradients = stored,
+                               .n_gradients = 2};
+    gf_client *client = nullptr;
+    gf_op *op = nullptr;
+    (void)state;
+    assert_int_equal(gf_connect(nullptr, nullptr, &client, nullptr), GF_OK);
+    assert_int_equal(gf_job_create(client, &args, nullptr, nullptr), GF_OK);
+    gf_close(client);
+    assert_int_equal(gf_connect(nullptr, nullptr, &client, nullptr), GF_OK);
+    assert_int_equal(gf_push_pull(client, &push, &pull, nullptr, nullptr, nullptr), GF_OK);
+    assert_true(row == 3 && id == -7);
+    stored[0].bytes = 0;
+    assert_int_equal(gf_pull(client, &pull, nullptr, nullptr), GF_CLIENT_BUFFER);
+    assert_int_equal(gf_push_pull_submit(client, &push, &pull, &op, nullptr), GF_OK);
+    gf_close(client);
+    assert_int_not_equal(gf_op_wait(op, nullptr), GF_OK);
+    gf_op_free(op);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_share_refuses_a_handle_until_it_knows_the_job),
         cmocka_unit_test(the_rule_for_weights_applies_to_the_whole_push),
         cmocka_unit_test(operations_outlive_their_handle),
+        cmocka_unit_test(held_rows_reach_the_memory_of_a_handle_that_did_not_know_the_job),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
