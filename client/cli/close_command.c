@@ -3,7 +3,7 @@
  * 1. It finds the parts. If there are named ones, that needs an answer from each server.
  * 2. It checks the round in each part, so that a refusal closes none.
  * 3. It closes the round in each part. The library closes all shares of a spread job in one call.
- * 4. Of a spread job, it pulls one node, because only a pull tells whether the round is lost. */
+ * 4. Of spread sums, it pulls one node, because only a pull tells whether the round is lost. */
 #include <inttypes.h>
 #include <stdlib.h>
 #include <string.h>
@@ -267,7 +267,8 @@ enum exit_status close_command(const struct command_line *line)
         status = closing_check(&closing);
     if (status == STATUS_DONE)
         status = closing_close(&closing, &state);
-    if (status == STATUS_DONE && closing.parts[0].job->spread) {
+    if (status == STATUS_DONE && closing.parts[0].job->spread &&
+        !closing.parts[0].job->holds_weights) {
         status = closing_check_is_not_lost(&closing);
         state = GF_ROUND_CLOSED; /* the pull has waited for that */
     }

@@ -50,8 +50,10 @@ static gf_error join_pushes(struct held_op *op)
     if (outcome.code == GF_OK || !may_be_partial || op->n == 1)
         return outcome;
     const gf_error plain = outcome;
+    const bool can_be_completed =
+        plain.code == GF_RESOURCE_EXHAUSTED || may_have_counted(plain.code);
     report(&outcome, plain.code, "%.420s. It may have counted on only some servers%s",
-           plain.message, plain.code == GF_CONFLICT ? "" : ", and a repetition completes it");
+           plain.message, can_be_completed ? ", and a repetition completes it" : "");
     return outcome;
 }
 

@@ -237,6 +237,12 @@ def test_a_numbered_round_and_a_different_spec_are_refused(pool, job):
         pool.create_job(job.name, SMALL, 2, quorum=1, initial={})
 
 
+def test_close_makes_a_version_on_all_servers(servers, pool, job):
+    pool.push_pull(job, None, 0, None, ones())
+    ctl(list_of(servers[:3]), "close", job.name)
+    assert pool.pull(job, 2).round == 2
+
+
 def test_a_changed_list_names_export_and_import(servers, job):
     with (
         gradfold.connect(list_of(servers)) as larger,
