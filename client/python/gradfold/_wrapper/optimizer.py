@@ -68,6 +68,7 @@ class ServerOptimizer(torch.optim.Optimizer):
         worker: The number of this worker. By default $RANK, $SLURM_PROCID, or 0.
         world_size: The number of workers. By default $WORLD_SIZE, $SLURM_NTASKS, or 1.
         quorum: The number of workers that a step waits for. By default all, and with 1 none.
+        spread: Divides the model among all servers of the client's list. Needs a quorum of 1.
 
     Raises:
         AlreadyExists: The job has a different model, optimizer or quorum.
@@ -88,6 +89,7 @@ class ServerOptimizer(torch.optim.Optimizer):
         worker: int | None = None,
         world_size: int | None = None,
         quorum: int | None = None,
+        spread: bool = False,
     ) -> None:
         if worker is None:
             worker = _from_launcher(("RANK", "SLURM_PROCID"), 0)
@@ -116,7 +118,9 @@ class ServerOptimizer(torch.optim.Optimizer):
             if isinstance(earlier, _ServerTables) and earlier.worker.job.name != job:
                 first_rows = earlier.stored_rows()
             initial |= {names[table]: rows for table, rows in first_rows.items()}
-        self._worker = Worker(client, job, nodes, initial, worker, world_size, quorum or world_size)
+        self._worker = Worker(
+            client, job, nodes, initial, worker, world_size, quorum or world_size, spread
+        )
         for module, names in self._nodes.tables.items():
             tables = {table: self._worker.job.node(name) for table, name in names.items()}
             module._read_rows, module._loaded = _ServerTables(self._worker, tables), {}

@@ -1,7 +1,8 @@
 """One worker of a job: it counts its steps on the server, so that it can be killed at any moment.
 
 1. The push of a step adds 1 to the worker's row of the table `gradfold.steps`. So each version of
-   the weights says how many steps of each worker it contains.
+   the weights says how many steps of each worker it contains. In a spread job, the worker has a row
+   on each server, and the largest counts.
 2. The push's sequence follows from that count. If a killed process has pushed the step already, the
    server keeps only one of the two pushes, and the successor pulls the version that contains it.
 3. finish() makes the worker final in round 0 of an internal part without nodes, because a push to
@@ -28,6 +29,7 @@ from gradfold._wrapper.embeddings import Tensors
 logger = logging.getLogger(__name__)
 
 STEPS = Node("gradfold.steps", (None, 1), "f64", auxiliary=True, rows=1, optimizer=optim.Add())
+_SPREAD_ROWS = 128  # so many consecutive ids reach each of up to 64 servers
 _FINISHED = "finished-"  # the name of a part, before its number of workers
 _FIRST_STEP_SEQUENCE = 0x475246 << 40  # see "Retries" in docs/reference/protocol.md
 _CHECK_SECONDS = 0.5  # how often a waiting worker looks for finished ones
@@ -68,15 +70,26 @@ class Worker:
         number: int,
         world_size: int,
         quorum: int,
+        spread: bool,
     ) -> None:
         self.client, self.number = client, number
         self.version = self.steps = 0
         self._has_ended = False
-        nodes = [*nodes, STEPS]
+        self._rows = np.array([number])
+        if spread:
+            self._rows = np.append(self._rows, ~(number * _SPREAD_ROWS + np.arange(_SPREAD_ROWS)))
+        nodes = [*nodes, dataclasses.replace(STEPS, rows=len(self._rows))]
         try:
-            self.job = client.create_job(name, nodes, world_size, quorum=quorum, initial=initial)
-        except errors.AlreadyExists:  # only the rates may differ, or the job has ended
-            self.job = client.describe(name)
+            self.job = client.create_job(
+                name, nodes, world_size, quorum=quorum, initial=initial, spread=spread
+            )
+        except errors.AlreadyExists as refusal:  # only the rates may differ, or the job has ended
+            try:
+                self.job = client.describe(name)
+            except errors.NotFound:  # the job has a different list of servers
+                raise refusal from None
+            if self.job.spread != spread:
+                raise
             nodes = _nodes_to_continue(self.job, nodes)
             if self.job.quorum != quorum or (quorum > 1 and self.job.world_size != world_size):
                 raise errors.AlreadyExists(
@@ -91,6 +104,7 @@ class Worker:
                     world_size,
                     quorum=quorum,
                     initial=initial,
+                    spread=spread,
                     grace=self.job.grace,
                     retain_rounds=self.job.retain_rounds,
                     durability=self.job.durability,
@@ -101,10 +115,10 @@ class Worker:
 
     def load(self, into: Tensors, version: int | None) -> None:
         """Pulls the newest version, which is at least the given one, with its count of steps."""
-        count = np.zeros((1, 1))
-        targets, rows = {**into, STEPS.name: count}, {STEPS.name: [self.number]}
+        counts = np.zeros((len(self._rows), 1))
+        targets, rows = {**into, STEPS.name: counts}, {STEPS.name: self._rows}
         pulled = self._wait(self.client.pull_async(self.job, version, targets, rows=rows))
-        self.version, self.steps = pulled.round, int(count.item())
+        self.version, self.steps = pulled.round, int(counts.max())
 
     def step(self, tensors: Mapping[str, Any], rates: Mapping[str, float], into: Tensors) -> None:
         """Pushes the next step, and pulls a version that contains it."""
@@ -116,7 +130,7 @@ class Worker:
             )
         steps = self.steps + 1
         is_synchronous = self.job.quorum == self.job.world_size > 1
-        pushed = {**tensors, STEPS.name: Rows([self.number], np.ones((1, 1)))}
+        pushed = {**tensors, STEPS.name: Rows(self._rows, np.ones((len(self._rows), 1)))}
         place = self.version + 1 if is_synchronous else None
         sequence = _FIRST_STEP_SEQUENCE + steps
         try:
@@ -131,8 +145,8 @@ class Worker:
                 )
         except errors.Conflict:
             logger.info("gradfold keeps the push of step %d from before the restart", steps)
-        while self.steps < steps:
-            self.load(into, self.version + 1)
+        while self.steps < steps:  # the slowest server of a pool may have had the push before
+            self.load(into, None if self.job.spread else self.version + 1)
 
     def finish(self) -> None:
         if self._has_ended:
