@@ -23,14 +23,15 @@ static gf_code refuse_reader(gf_error *error)
     return report(error, GF_CLIENT_CANCELLED, "the initial weights cannot be read");
 }
 
-/* Returns the next elements of a tensor, which may lie in `buffer`. NULL: they cannot be read. */
-static const uint8_t *read_piece(const gf_initial_reader *reader, const gf_tensor *tensor,
-                                 uint64_t first, uint64_t n, uint8_t *buffer)
+/* Sets *data to the next n elements of a tensor, which may lie in `buffer`. */
+static bool read_piece(const gf_initial_reader *reader, const gf_tensor *tensor, uint64_t first,
+                       uint64_t n, uint8_t *buffer, const uint8_t **data)
 {
-    if (reader == nullptr)
-        return (const uint8_t *)tensor->data + gf_dtype_bytes(tensor->dtype, first);
-    return reader->read(reader->context, buffer, gf_dtype_bytes(tensor->dtype, n)) ? buffer
-                                                                                   : nullptr;
+    *data = reader != nullptr
+                ? buffer
+                : (const uint8_t *)tensor->data + gf_dtype_bytes(tensor->dtype, first);
+    return reader == nullptr ||
+           reader->read(reader->context, buffer, gf_dtype_bytes(tensor->dtype, n));
 }
 
 /* -- Finding the shares of the rows -- */
@@ -56,8 +57,8 @@ static gf_code route_tensor(struct held_initial *initial, const gf_tensor *tenso
     }
     for (uint64_t first = 0; first < all; first += most) {
         const uint64_t n = MIN(most, all - first);
-        const uint8_t *data = read_piece(initial->loading->reader, tensor, first, n, buffer);
-        if (data == nullptr)
+        const uint8_t *data;
+        if (!read_piece(initial->loading->reader, tensor, first, n, buffer, &data))
             return refuse_reader(error);
         if (owners != nullptr)
             held_route(initial->layout, data, n, owners + first, counts);
@@ -190,10 +191,10 @@ static gf_code send_tensor(struct sender *sender, const gf_tensor *tensor, gf_er
     gf_code code = GF_OK;
     for (uint64_t first = 0; first < all && code == GF_OK; first += most) {
         const uint64_t n = MIN(most, all - first);
-        const uint8_t *data =
-            read_piece(initial->loading->reader, tensor, first, n, sender->buffer);
-        code = data == nullptr ? refuse_reader(error)
-                               : send_piece(sender, &array, data, n, &walk, error);
+        const uint8_t *data;
+        if (!read_piece(initial->loading->reader, tensor, first, n, sender->buffer, &data))
+            return refuse_reader(error);
+        code = send_piece(sender, &array, data, n, &walk, error);
     }
     return code;
 }

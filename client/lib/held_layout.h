@@ -39,6 +39,7 @@ void held_route(const struct spread_layout *layout, const void *ids, uint64_t n,
 /* The id under which a share has a row of this table. */
 static inline uint64_t held_row_id(const struct spread_layout *layout, size_t node, uint64_t id)
 {
+    must(layout->n_shares > 0);
     return layout->held[node].has_raw_ids ? id : id / layout->n_shares;
 }
 
