@@ -51,9 +51,10 @@ static gf_code ask_for_share(const struct creation *creation, uint32_t number, u
     return code;
 }
 
-/* Joins an existing share, and waits until its weights are stored. */
+/* Joins an existing share, and waits until its weights are stored. A loader must not be silent
+ * meanwhile, or the server of share 0 would give that share to another creator. */
 static gf_code await_share(const struct creation *creation, uint32_t number, uint64_t id,
-                           gf_error *error)
+                           bool is_loader, gf_error *error)
 {
     struct loading loading = {.client = creation->loading.client, .args = creation->loading.args};
     gf_job *job = nullptr;
@@ -61,6 +62,8 @@ static gf_code await_share(const struct creation *creation, uint32_t number, uin
     gf_code code = ask_for_share(creation, number, id, &job, &loaded_bytes, error);
     while (code == GF_OK && job->is_loading) {
         code = initial_wait(&loading, job, loaded_bytes, error);
+        if (code == GF_OK && is_loader)
+            code = held_initial_report(&creation->initial, 0, creation->own_ids[0], false, error);
         if (code == GF_OK)
             code = ask_for_share(creation, number, id, &job, &loaded_bytes, error);
     }
@@ -124,9 +127,9 @@ static gf_code load_shares(struct creation *creation, gf_error *error)
     if (code == GF_OK)
         code = held_initial_send(&creation->initial, ids, error);
     for (; n_ended < n && code == GF_OK; n_ended += code == GF_OK)
-        code = held_initial_end(&creation->initial, n_ended, ids[n_ended], error);
+        code = held_initial_report(&creation->initial, n_ended, ids[n_ended], true, error);
     for (uint32_t i = 1; i < n && code == GF_OK; i++)
-        code = await_share(creation, i, ids[i], error);
+        code = await_share(creation, i, ids[i], true, error);
     const bool is_import = creation->loading.args->initial_version > 0;
     for (uint32_t i = n; code != GF_OK && i-- > 0;)
         if (ids[i] != 0)
@@ -141,7 +144,8 @@ static gf_code load_job(struct creation *creation, uint64_t first_id, gf_error *
     memset(creation->own_ids, 0, sizeof creation->own_ids);
     loading->own_id = creation->own_ids[0] = first_id;
     gf_code code = load_shares(creation, error);
-    if (code == GF_OK && (code = held_initial_end(&creation->initial, 0, first_id, error)) != GF_OK)
+    if (code == GF_OK &&
+        (code = held_initial_report(&creation->initial, 0, first_id, true, error)) != GF_OK)
         call_disconnect(loading->client, spread_link(loading->client, loading->args->name, 0));
     const bool is_share_lost = code == GF_NOT_FOUND || code == GF_STALE_ROUND;
     if (is_share_lost && ++loading->attempts < ATTEMPTS_MAX)
@@ -200,7 +204,7 @@ gf_code held_create(gf_client *client, const gf_job_args *args, const gf_initial
         code = create_shares(&creation, error);
     for (uint32_t i = 1; i < creation.layout.n_shares && code == GF_OK; i++)
         if (creation.survey.ids[i] != 0) /* else the job was just deleted */
-            code = await_share(&creation, i, creation.survey.ids[i], error);
+            code = await_share(&creation, i, creation.survey.ids[i], false, error);
     if (code == GF_OK)
         code = shares_describe(client, args->name, args->timeout_ms, job, error);
     if (code == GF_OK) {

@@ -117,15 +117,15 @@ struct sender {
     uint8_t buffer[PIECE_BYTES]; /* for the reader */
 };
 
-/* tensor: NULL for the final push. */
-static gf_code submit(const struct loading *loading, uint32_t share, uint64_t id,
+/* tensor: NULL is allowed. */
+static gf_code submit(const struct loading *loading, uint32_t share, uint64_t id, bool is_final,
                       const gf_tensor *tensor, uint64_t first, gf_op **op, gf_error *error)
 {
     const gf_part part = spread_part(share);
     const gf_push_args push = {.job = loading->args->name,
                                .part = &part,
                                .job_id = id,
-                               .final = tensor == nullptr,
+                               .final = is_final,
                                .tensors = tensor,
                                .n_tensors = tensor != nullptr,
                                .timeout_ms = loading->args->timeout_ms};
@@ -172,7 +172,7 @@ static gf_code send_piece(struct sender *sender, const gf_tensor *array, const u
         const gf_tensor tensor = {array->node, array->dtype, is_steps ? &n : &lengths[share], 1,
                                   next[share] - lengths[share] * size};
         if (tensor.shape[0] > 0)
-            code = submit(sender->initial->loading, share, sender->ids[share], &tensor,
+            code = submit(sender->initial->loading, share, sender->ids[share], false, &tensor,
                           walk->done_of[share] - lengths[share], &piece->ops[share], error);
     }
     return code;
@@ -226,11 +226,11 @@ gf_code held_initial_send(const struct held_initial *initial, const uint64_t *id
     return code;
 }
 
-gf_code held_initial_end(const struct held_initial *initial, uint32_t share, uint64_t id,
-                         gf_error *error)
+gf_code held_initial_report(const struct held_initial *initial, uint32_t share, uint64_t id,
+                            bool ends, gf_error *error)
 {
     gf_op *op = nullptr;
-    gf_code code = submit(initial->loading, share, id, nullptr, 0, &op, error);
+    gf_code code = submit(initial->loading, share, id, ends, nullptr, 0, &op, error);
     if (code == GF_OK)
         code = gf_op_wait(op, error);
     gf_op_free(op);

@@ -20,6 +20,7 @@ void held_initial_free(struct held_initial *initial);
 /* Sends all tensors to the shares with these ids, and waits for the answers. */
 gf_code held_initial_send(const struct held_initial *initial, const uint64_t *ids, gf_error *error);
 
-/* Sends the final push, which ends the loading of a share, and waits for the answer. */
-gf_code held_initial_end(const struct held_initial *initial, uint32_t share, uint64_t id,
-                         gf_error *error);
+/* Sends a push without tensors, and waits for the answer. Unless it ends the loading of the share, it
+ * only shows that the loader is alive. */
+gf_code held_initial_report(const struct held_initial *initial, uint32_t share, uint64_t id,
+                            bool ends, gf_error *error);

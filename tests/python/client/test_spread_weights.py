@@ -16,7 +16,7 @@ import pytest
 import tensor_file
 from harness import BUILD, checked_server, list_of
 from proxy import Proxy
-from server import wait_until
+from server import SCALE, wait_until
 
 import gradfold
 from gradfold import Node, Rows, Uniform, optim
@@ -377,6 +377,21 @@ def test_the_values_of_one_creator_count_on_all_servers(servers, name):
         results = list(threads.map(create, range(1, 7)))
     winner = sum(number for number, _ in results)
     assert [seen for _, seen in results] == [[winner]] * 6
+
+
+def test_a_loader_keeps_its_place_while_the_other_shares_are_filled():
+    """That takes longer than the idle timeout, and the first share gets no weights meanwhile."""
+    table = Node("table", (1 << 20, 32), rows=1, init=Uniform(0, 1, seed=1))
+
+    def create(_):
+        with gradfold.connect(",".join(one.address for one in pool)) as client:
+            return client.create_job("slow", [table], initial={}, **HELD).created
+
+    options = {"idle_timeout": f"{200 * SCALE:.0f}ms"}
+    with contextlib.ExitStack() as stack:
+        pool = [stack.enter_context(checked_server(**options)) for _ in range(2)]
+        with ThreadPoolExecutor(2) as threads:
+            assert sorted(threads.map(create, range(2))) == [False, True]
 
 
 def test_the_shares_of_a_dead_creator_are_replaced(servers, pool, name):
