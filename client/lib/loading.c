@@ -314,18 +314,16 @@ static gf_code initial_send(struct loading *loading, gf_error *error)
 
 /* -- Waiting -- */
 
-static uint64_t initial_storing_ms(const gf_job *job)
+/* The answer to CreateJob has no nodes. Only loaded_bytes tells of the rows with raw ids. */
+static uint64_t initial_storing_ms(const gf_job_args *args, uint64_t loaded_bytes)
 {
     uint64_t bytes = 0;
-    for (size_t id = 0; id < job->n_nodes; id++) {
-        const gf_node *node = &job->nodes[id];
-        uint64_t elements = 1;
-        for (size_t i = 0; i < node->ndim; i++)
-            elements *= i == 0 && node->capacity > 0 ? job->stored_rows[id] : node->shape[i];
-        const bool may_have_state = node->optimizer != nullptr || job->optimizer != nullptr;
-        bytes += gf_dtype_bytes(node->dtype, elements) * (may_have_state ? 3 : 1);
+    for (const gf_node *node = args->nodes; node < args->nodes + args->n_nodes; node++) {
+        const gf_tensor whole = {.shape = node->shape, .ndim = node->ndim};
+        const uint64_t own = gf_dtype_bytes(node->dtype, tensor_elements(&whole));
+        bytes += own * (node->optimizer != nullptr || args->optimizer != nullptr ? 3 : 1);
     }
-    return bytes / STORED_BYTES_PER_MS;
+    return (bytes + loaded_bytes) / STORED_BYTES_PER_MS;
 }
 
 gf_code initial_wait(struct loading *loading, const gf_job *job, uint64_t loaded_bytes,
@@ -337,7 +335,10 @@ gf_code initial_wait(struct loading *loading, const gf_job *job, uint64_t loaded
     if (has_advanced)
         loading->advanced_ms = clock_now_ms();
     const bool is_storing = job->rounds[0].state != GF_ROUND_OPEN;
-    const uint64_t since_ms = loading->advanced_ms + (is_storing ? initial_storing_ms(job) : 0);
+    const bool may_be_storing = is_storing || job->spread; /* the other shares are stored first */
+    const uint64_t since_ms =
+        loading->advanced_ms +
+        (may_be_storing ? initial_storing_ms(loading->args, loaded_bytes) : 0);
     if (clock_now_ms() >= clock_after(since_ms, loading_timeout_ms(loading)))
         return report(error, GF_DEADLINE_EXCEEDED,
                       "cannot create job '%.80s': %s for %" PRIu64 " ms", loading->args->name,

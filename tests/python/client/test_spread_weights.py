@@ -394,6 +394,21 @@ def test_a_loader_keeps_its_place_while_the_other_shares_are_filled():
             assert sorted(threads.map(create, range(2))) == [False, True]
 
 
+@pytest.mark.parametrize("n_servers", [1, 2])
+def test_the_creators_of_a_large_table_wait_beyond_their_timeout(servers, name, n_servers):
+    table = Node("table", (n_servers << 20, 32), rows=1, init=Uniform(0, 1, seed=1))
+    options = {"initial": {}, "spread": n_servers > 1, "timeout": 0.3 * SCALE}
+
+    def create(_):
+        with gradfold.connect(address) as client:
+            return client.create_job(name, [table], 1, **options).created
+
+    address = list_of(servers[:n_servers])
+    with ThreadPoolExecutor(2) as threads:
+        assert sorted(threads.map(create, range(2))) == [False, True]
+    ctl(address, "delete", name)
+
+
 def test_the_shares_of_a_dead_creator_are_replaced(servers, pool, name):
     """Such a creator has loaded all shares but the first, which has ended with its connection."""
     pool.create_job(name, SMALL, initial=ones(), **HELD)
