@@ -1,5 +1,6 @@
 #include "lib/held_op.h"
 
+#include <inttypes.h>
 #include <stdlib.h>
 #include <sys/param.h>
 
@@ -47,13 +48,19 @@ static gf_error join_pushes(struct held_op *op)
         if (code != GF_OK && (outcome.code == GF_OK || outcome.code == GF_CONFLICT))
             outcome = share->push->outcome;
     }
-    if (outcome.code == GF_OK || !may_be_partial || op->n == 1)
+    if (outcome.code == GF_OK || !may_be_partial)
         return outcome;
     const gf_error plain = outcome;
     const bool can_be_completed =
         plain.code == GF_RESOURCE_EXHAUSTED || may_have_counted(plain.code);
-    report(&outcome, plain.code, "%.420s. It may have counted on only some servers%s",
-           plain.message, can_be_completed ? ", and a repetition completes it" : "");
+    if (can_be_completed) /* pull_report_written() must not cut the sequence */
+        report(&outcome, plain.code,
+               "%.270s. It may have counted on only some servers, and a repetition completes it. "
+               "Unless this client repeats it next, use the sequence %" PRIu64,
+               plain.message, push_message(op->shares->push)->sequence);
+    else
+        report(&outcome, plain.code, "%.420s. It may have counted on only some servers",
+               plain.message);
     return outcome;
 }
 

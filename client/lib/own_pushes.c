@@ -197,11 +197,12 @@ static void note_begun_round(gf_client *client, const struct request *push)
         own->begun_round = result.round;
 }
 
-/* Another client's repeat with a new sequence could count twice. */
+/* Another client's repeat with a new sequence could count twice. Of a push to several shares,
+ * lib/held_op.c names it. */
 static void name_drawn_sequence(struct request *push)
 {
     const gf_error plain = push->outcome;
-    if (plain.code == GF_DEADLINE_EXCEEDED && push_has_drawn_sequence(push))
+    if (plain.code == GF_DEADLINE_EXCEEDED && push_has_drawn_sequence(push) && !push->is_for_share)
         report(&push->outcome, plain.code,
                "%.340s. The push may have counted. If this client repeats it next, it counts once. "
                "Otherwise, repeat it only with the sequence %" PRIu64,

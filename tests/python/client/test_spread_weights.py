@@ -299,6 +299,20 @@ def test_a_push_that_one_server_refuses_is_completed_by_its_repetition(pool, nam
     assert pulled["table"].values.tolist() == [[1, 1]] * 4
 
 
+def test_a_refusal_names_the_sequence_with_which_another_client_completes_it(servers, pool, name):
+    def create(client, capacity):
+        nodes = [SMALL[0], Node("table", (None, 2), rows=8, capacity=capacity)]
+        return client.create_job(name, nodes, initial={}, **HELD)
+
+    tensors = ones() | {"table": Rows(IDS[:4], np.ones((4, 2), "f4"))}
+    with pytest.raises(gradfold.ResourceExhausted, match=r"the sequence \d+") as raised:
+        pool.push(create(pool, 1), None, 0, None, tensors, final=True)
+    sequence = int(re.search(r"the sequence (\d+)", str(raised.value))[1])
+    with gradfold.connect(list_of(servers[:3])) as other:
+        _, pulled = other.push_pull(create(other, 4), None, 0, sequence, tensors)
+    assert (pulled["layer"] == 1).all() and pulled["table"].values.tolist() == [[1, 1]] * 4
+
+
 def test_a_table_can_be_larger_than_the_memory_of_each_server():
     table, ids = Node("table", (None, 256), rows=1024), np.arange(1024)
     rows = np.ones((1024, 256), "f4")
