@@ -26,7 +26,8 @@ static enum exit_status change_workers(const struct command_line *line, gf_job_a
 {
     const uint32_t world_size = (uint32_t)command_line_number(line, "world-size");
     const uint32_t quorum = (uint32_t)command_line_number(line, "quorum");
-    const bool is_synchronous = args->quorum == args->world_size;
+    const bool is_synchronous =
+        args->quorum == args->world_size && !(args->spread && args->quorum == 1);
     if (world_size > 0)
         args->world_size = world_size;
     if (quorum > 0)

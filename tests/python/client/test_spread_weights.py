@@ -313,6 +313,13 @@ def test_a_refusal_names_the_sequence_with_which_another_client_completes_it(ser
     assert (pulled["layer"] == 1).all() and pulled["table"].values.tolist() == [[1, 1]] * 4
 
 
+def test_an_import_for_more_workers_keeps_the_quorum_of_1(servers, pool, name, tmp_path):
+    pool.create_job(name, SMALL, 1, initial={}, spread=True)
+    ctl(list_of(servers[:3]), "export", name, tmp_path / "file")
+    said = ctl(list_of(servers), "import", "--world-size=4", f"{name}-2", tmp_path / "file")
+    assert "4 workers, and a quorum of 1" in said
+
+
 def test_a_table_can_be_larger_than_the_memory_of_each_server():
     table, ids = Node("table", (None, 256), rows=1024), np.arange(1024)
     rows = np.ones((1024, 256), "f4")
