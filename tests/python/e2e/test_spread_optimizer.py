@@ -97,3 +97,22 @@ def test_a_step_counts_if_it_has_reached_any_server(start, servers, name, reache
     model, optimizer = start(pool)
     train(model, optimizer, 3)
     assert (optimizer.steps, optimizer.version, start(pool)[1].steps) == (3, 2, 3)
+
+
+def test_a_step_that_one_server_has_missed_can_be_repeated(start, servers, address):
+    alone, oracle = start(address, spread=False)
+    train(alone, oracle, 1)
+    with Proxy(servers[0].address) as proxy:
+        model, optimizer = start(f"{proxy.address},{list_of(servers[1:3])}")
+        model(0).square().mean().backward()
+        proxy.stall_after(10)
+        hurried = functools.partialmethod(gradfold.Client.push_pull_async, timeout=0.2 * SCALE)
+        with (
+            mock.patch.object(gradfold.Client, "push_pull_async", hurried),
+            pytest.raises(gradfold.DeadlineExceeded, match="a repetition completes it"),
+        ):
+            optimizer.step()
+        proxy.release()
+        optimizer.step()
+        assert optimizer.steps == 1
+        assert torch.equal(model.eval()(0), alone.eval()(0))

@@ -168,7 +168,11 @@ class ServerOptimizer(torch.optim.Optimizer):
         pushed = self._pushed(buffers)
         tensors = self._trained | buffers
         targets = self._targets(tensors)
-        self._worker.step(pushed, self._rates(), targets)
+        try:
+            self._worker.step(pushed, self._rates(), targets)
+        except BaseException:  # some servers of a pool may have written their slices
+            self._note_weights()
+            raise
         self._complete_pull(tensors, targets)
         vars(self._given)["_opt_called"] = True  # or its scheduler warns that it has made no step
         for module in self._nodes.tables:  # model.zero_grad(set_to_none=False) would keep them
@@ -318,6 +322,9 @@ class ServerOptimizer(torch.optim.Optimizer):
         model_nodes.load(copied, targets)
         # As after a local step, autograd then refuses a graph that has the earlier values.
         torch.autograd.graph.increment_version(list(tensors.values()))
+        self._note_weights()
+
+    def _note_weights(self) -> None:
         self._pulled = {
             name: (weight._version, _sample(weight).clone())
             for name, weight in self._nodes.weights.items()
