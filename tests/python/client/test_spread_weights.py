@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 import tensor_file
 from harness import BUILD, checked_server, list_of
+from pages import pasted
 from proxy import Proxy
 from server import SCALE, wait_until
 
@@ -473,3 +474,18 @@ def test_a_backup_restores_the_model_after_the_loss_of_a_directory(tmp_path, los
             job = client.create_job("model", SMALL, initial=ones(), **HELD)
             client.push(job, None, 0, None, ones(), final=True)
             assert (values(client, job), client.pull(job).round) == ([3], 2)
+
+
+def test_the_guide_moves_a_model_to_a_larger_pool(servers, tmp_path):
+    small, large = list_of(servers[:2]), list_of(servers[:3])
+    with gradfold.connect(small) as client:
+        job = client.create_job("clicks", SMALL, initial={}, **HELD)
+        client.push(job, None, 0, None, ones(), final=True)
+    script = pasted("docs/spread.md", "--spread clicks")
+    script = script.replace("node{0..1}", small).replace("node{0..7}", large)
+    path = {"PATH": f"{BUILD}/bin:{os.environ['PATH']}"}
+    subprocess.run(["sh", "-ec", script], cwd=tmp_path, env=os.environ | path, check=True)
+    with gradfold.connect(large) as client:
+        assert values(client, client.describe("clicks")) == [1]
+        assert len(shares_of(servers, "clicks")) == 3
+        client.delete_job("clicks")
