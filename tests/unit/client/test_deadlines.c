@@ -195,7 +195,7 @@ static void deadlines_end_small_pushes_that_wait_for_others(void **state)
     faults.connections = 1;
     char host[256] = "";
     gethostname(host, sizeof host - 1);
-    faults.stall_read = 90 + strlen(host); /* behind the greeting, which has the name */
+    faults.stall_read = 120 + strlen(host); /* behind the greeting, and within the first push */
     fixture_reconnect(f, &faults);
     gf_op *first;
     gf_op *behind;
