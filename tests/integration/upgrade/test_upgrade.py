@@ -8,9 +8,11 @@ import os
 import runpy
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
+import wire
 from cases import CASES, HeldWeights
 from harness import BUILD
 from recording import EXPORT, HERE, Build, Recording, connect, job_ids, listen, state_folder
@@ -43,15 +45,33 @@ def old(request):
     return Recording(request.param or request.getfixturevalue("own_recording"))
 
 
+def awaits_initial_weights(reply):
+    """True for an answer to CreateJob after which a creator only waits, and asks again."""
+    if not reply.message.has("create_job"):
+        return False
+    result = reply.message.create_job
+    return result.job.spec.holds_weights and not result.created and not result.job.has("version")
+
+
+def ask_until_loaded(ask, request):
+    end = time.monotonic() + wire.DEADLINE
+    while awaits_initial_weights(reply := ask(request)) and time.monotonic() < end:
+        time.sleep(0.01)
+    return reply
+
+
 def replay(old, half, server):
-    """The ids of jobs are random. Like a client, the replay learns them from replies."""
+    """Acts like a client: it learns the random ids of jobs from replies, and repeats CreateJob as
+    often as this server needs to store the initial weights."""
     ids = {}
     for case, pairs in old.halves[half].items():
         with connect(server.address) as ask:
             for request, recorded in pairs:
+                if awaits_initial_weights(recorded):
+                    continue
                 if job_id := request.message.job_id:
                     request = request._replace(message=request.message.copy(job_id=ids[job_id]))
-                reply = ask(request)
+                reply = ask_until_loaded(ask, request)
                 ids.update(zip(job_ids(recorded.message), job_ids(reply.message)))
                 assert old.meaning(reply) == old.meaning(recorded), (
                     f"{case}, {half}: {request.message}\n was answered with {recorded.message}\n"
