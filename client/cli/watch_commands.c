@@ -145,11 +145,16 @@ static void print_shares(FILE *out, const json_t *job)
     json_t *server;
     json_array_foreach(absent, i, server)
     {
-        fprintf(out, "%s: %s %s\n", name, member_text(server, "address"),
-                json_is_true(json_object_get(server, "answers"))
-                    ? "HAS NO SHARE. If it is one of the job's servers, restore its state "
-                      "directory, or delete the job"
-                    : "DOES NOT ANSWER, and the job needs each of its servers");
+        fprintf(out, "%s: %s ", name, member_text(server, "address"));
+        if (json_is_true(json_object_get(server, "answers")))
+            fprintf(out,
+                    "HAS NO SHARE. If it is one of the job's servers, restore its state "
+                    "directory, or %s\n",
+                    json_object_get(spread, "held") != nullptr
+                        ? "import the last export under a new job name"
+                        : "delete the job");
+        else
+            fputs("DOES NOT ANSWER, and the job needs each of its servers\n", out);
     }
 }
 

@@ -105,8 +105,8 @@ static uint64_t servers_hash(const struct shares *shares)
 static const char *advice_for_list(const Gradfold__V1__JobSpec *spec)
 {
     return spec->holds_weights
-               ? ". To change its servers, run `gradfoldctl export` with the old list, delete the "
-                 "job, and run `gradfoldctl import --spread` with the new list"
+               ? ". To change its servers, run `gradfoldctl export` with the old list, and "
+                 "`gradfoldctl import --spread` with the new list and a new job name"
                : "";
 }
 
@@ -175,18 +175,18 @@ static gf_code shares_check(const struct shares *shares, bool needs_all, gf_erro
         return report(error, GF_NOT_FOUND,
                       "%.100s lacks its share %" PRIu32
                       ". That server has lost its state, or was not in the job's list. Restore its "
-                      "state directory, use the old list, or delete the job%s",
+                      "state directory, use the old list, or %s",
                       link_of(shares, missing)->text, missing,
-                      spec->holds_weights ? " and run `gradfoldctl import` with its last export"
-                                          : "");
+                      spec->holds_weights
+                          ? "run `gradfoldctl import` with its last export and a new job name"
+                          : "delete the job");
     if (missing < shares->n && needs_all)
         return report(error, GF_NOT_FOUND, "it has not been created on %.100s yet",
                       link_of(shares, missing)->text);
     if (has_other_servers)
         return report(error, wrong_list,
-                      "it was created with a different list of servers. Use that list, or delete "
-                      "the job%s",
-                      advice_for_list(spec));
+                      "it was created with a different list of servers. Use that list%s",
+                      spec->holds_weights ? advice_for_list(spec) : ", or delete the job");
     return GF_OK;
 }
 

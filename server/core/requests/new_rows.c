@@ -9,7 +9,7 @@
 #include "core/rounds/weights.h"
 #include "core/state.h"
 
-constexpr uint64_t SPARE_SHARE = 16; /* a table reserves so much more than it needs, if it can */
+constexpr uint64_t SPARE_SHARE = 16; /* a table reserves 1/16 more rows than it needs, if it can */
 
 /* nullptr: the term has no raw ids. */
 static struct id_table *table_of(const struct term *term)
@@ -20,22 +20,22 @@ static struct id_table *table_of(const struct term *term)
 static enum code refuse_claim(const struct part *part, const struct id_table *table,
                               struct error *error)
 {
+    const char *enlarge = "A call that creates this job with a larger capacity enlarges the table";
     if (table->index.count <= id_table_capacity(part, table))
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     if (part_is_share(part) && id_table_capacity(part, table) < ID_INDEX_ROWS_MAX)
         return error_set(error, CODE_RESOURCE_EXHAUSTED,
                          "node %" PRIu32 ": the new ids would exceed the capacity of the table "
-                         "'%.60s', which is %" PRIu64 ". Create the job again with a larger "
-                         "capacity, which keeps the model",
+                         "'%.60s', which is %" PRIu64 ". %s",
                          table->node, part->tape.nodes[table->node].name,
-                         (uint64_t)part->held[table->node].capacity);
+                         (uint64_t)part->held[table->node].capacity, enlarge);
     return error_set(error, CODE_RESOURCE_EXHAUSTED,
                      "node %" PRIu32 ": the table '%.60s' has %" PRIu64 " rows, and the new ids "
                      "would exceed its capacity of %" PRIu64 ". %s",
                      table->node, part->tape.nodes[table->node].name, table->claimed,
                      id_table_capacity(part, table),
                      id_table_capacity(part, table) < ID_INDEX_ROWS_MAX
-                         ? "Create the job again with a larger capacity, which keeps the model"
+                         ? enlarge
                          : "Divide the ids among several tables");
 }
 

@@ -245,11 +245,13 @@ def test_close_makes_a_version_on_all_servers(servers, pool, job):
 
 
 def test_a_changed_list_names_export_and_import(servers, job):
+    advice = r"gradfoldctl export.*gradfoldctl import"
     with (
         gradfold.connect(list_of(servers)) as larger,
-        pytest.raises(gradfold.AlreadyExists, match=r"gradfoldctl export.*gradfoldctl import"),
+        pytest.raises(gradfold.AlreadyExists, match=advice) as refusal,
     ):
         larger.create_job(job.name, SMALL, initial={}, **HELD)
+    assert "delete" not in str(refusal.value)
 
 
 def test_wrong_initial_weights_leave_no_share(pool, name):
@@ -278,7 +280,7 @@ def test_a_table_is_full_above_its_capacity_until_it_grows(servers, pool, name):
     assert "90,000 of 90,000 rows in use" in said
     rows = [int(n.replace(",", "")) for n in re.findall(r"and ([\d,]+) rows, at version 1", said)]
     assert len(rows) == 3 and sum(rows) == 90_000 and max(rows) < 31_000
-    with pytest.raises(gradfold.ResourceExhausted, match="90000. Create the job again"):
+    with pytest.raises(gradfold.ResourceExhausted, match="90000. A call that creates this job"):
         push(0, 90_000, 100_000)
     job = create(100_000, 2)
     assert push(1, 90_000, 100_000).values.tolist() == [1] * 100_000
@@ -467,8 +469,10 @@ def test_a_backup_restores_the_model_after_the_loss_of_a_directory(tmp_path, los
         shutil.rmtree(tmp_path / f"{lost}")
         pool[lost].start()
         with gradfold.connect(address) as client:
-            with pytest.raises(gradfold.NotFound, match="lost its state.*gradfoldctl import"):
+            with pytest.raises(gradfold.NotFound, match="lost its state.*gradfoldctl import") as e:
                 client.create_job("model", SMALL, initial=ones(), **HELD)
+            status = ctl(address, "status")
+            assert "HAS NO SHARE" in status and "delete" not in status + str(e.value)
             ctl(address, "delete", "model")
             ctl(address, "import", "model", tmp_path / "model.safetensors")
             job = client.create_job("model", SMALL, initial=ones(), **HELD)

@@ -434,5 +434,6 @@ def test_a_different_model_is_refused_by_name(wrap):
         (same, {"optimizer": Adam(same.parameters())}, "'weight' has the optimizer Adam"),
         (same, {"world_size": 2}, "2 workers and a quorum of 2"),
     ]:
-        with pytest.raises(gradfold.AlreadyExists, match=words):
+        with pytest.raises(gradfold.AlreadyExists, match=words) as refusal:
             wrap(model, **options)
+        assert "delete" not in str(refusal.value)

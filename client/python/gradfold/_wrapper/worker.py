@@ -53,7 +53,7 @@ def _nodes_to_continue(job: Job, nodes: Sequence[Node]) -> list[Node]:
         if difference := _difference(own.get(name), held.get(name)):
             raise errors.AlreadyExists(
                 f"cannot continue job {job.name!r}: {name!r} {difference}. Use the job's model and "
-                f"optimizer, or another job, or run `gradfoldctl delete {job.name}`"
+                "optimizer, or a different job name"
             )
     return [dataclasses.replace(own[name], optimizer=held[name].optimizer) for name in held]
 
