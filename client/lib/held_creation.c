@@ -39,14 +39,7 @@ static gf_code ask_for_share(const struct creation *creation, uint32_t number, u
     *job = nullptr;
     gf_code code = share_create_start(creation->loading.client, &share, &op, error);
     if (code == GF_OK)
-        code = gf_op_wait(op, error);
-    if (code == GF_OK) {
-        Gradfold__V1__CreateJobResult *result = call_response(op)->create_job;
-        *loaded_bytes = result->job != nullptr ? result->job->loaded_bytes : 0;
-        code = job_take_status(&result->job, job, error);
-    }
-    if (code == GF_OK)
-        (*job)->created = call_response(op)->create_job->created;
+        code = job_await_creation(op, job, loaded_bytes, error);
     gf_op_free(op);
     return code;
 }

@@ -314,7 +314,21 @@ static gf_code initial_send(struct loading *loading, gf_error *error)
 
 /* -- Waiting -- */
 
-/* The answer to CreateJob has no nodes. Only loaded_bytes tells of the rows with raw ids. */
+gf_code job_await_creation(gf_op *op, gf_job **job, uint64_t *loaded_bytes, gf_error *error)
+{
+    gf_code code = gf_op_wait(op, error);
+    if (code != GF_OK)
+        return code;
+    Gradfold__V1__CreateJobResult *result = call_response(op)->create_job;
+    *loaded_bytes = result->job != nullptr ? result->job->loaded_bytes : 0;
+    code = job_take_status(&result->job, job, error);
+    if (code == GF_OK)
+        (*job)->created = result->created;
+    return code;
+}
+
+/* How long the server may take to store the weights, with up to two optimizer states. A table with
+ * raw ids has no size in `args`, so loaded_bytes stands for it. */
 static uint64_t initial_storing_ms(const gf_job_args *args, uint64_t loaded_bytes)
 {
     uint64_t bytes = 0;

@@ -30,6 +30,10 @@ struct loading {
 /* Checks the arguments that are about weights. */
 gf_code initial_check(const struct loading *loading, gf_error *error);
 
+/* Waits for the answer to a CreateJob. *loaded_bytes: how much of the initial weights the server
+ * has. *job is set on success only. */
+gf_code job_await_creation(gf_op *op, gf_job **job, uint64_t *loaded_bytes, gf_error *error);
+
 /* Takes an answer to CreateJob with is_loading. Sends the tensors, or waits a moment. After GF_OK,
  * the caller sends CreateJob again. */
 gf_code initial_advance(struct loading *loading, const gf_job *job, uint64_t loaded_bytes,

@@ -41,10 +41,6 @@ def of_group(kind: type[optim.Optimizer], group: Mapping[str, Any]) -> optim.Opt
     return kind(**{name: group[name] for name in names if name in group})
 
 
-def rate_of(optimizer: optim.Optimizer | None) -> float | None:
-    return getattr(optimizer, "lr", None)
-
-
 def differ(first: optim.Optimizer | None, second: optim.Optimizer | None) -> bool:
     """Ignores the learning rates, because each push carries its own."""
     if first is None or type(first) is not type(second):
