@@ -11,7 +11,7 @@
 /* NULL: there is no memory. */
 json_t *job_settings_json(const gf_job *job);
 
-/* Does the job have an optimizer, raw ids or `init`, which releases up to 0.19 do not know? */
+/* Does the job have an optimizer, raw ids or `init`? Then its export needs FILE_FORMAT. */
 bool job_has_optimizers(const gf_job *job);
 
 double *optimizer_number_in(gf_optimizer *optimizer, enum optimizer_number number);

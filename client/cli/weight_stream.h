@@ -2,7 +2,8 @@
  *
  *   1. weight_stream_open() pulls the first piece, which pins the newest version. If there are tables
  *      with raw ids, that piece has their numbers of rows, from which the caller learns their sizes.
- *   2. weight_stream_start() starts a thread, which pulls the other pieces into a short queue, from which the file takes them.
+ *   2. weight_stream_start() starts a thread, which pulls the other pieces into a short queue,
+ *      from which the file takes them.
  *   3. The thread closes the handle after the last piece, so the server can drop the version.
  *
  * The server cancels an export that pulls no piece for 10 s while a round waits for it.

@@ -10,7 +10,7 @@
 #include "link/report.h"
 
 constexpr uint64_t CUT_ELEMENTS = SCALE_ELEMENTS_MAX; /* a quantized push has a scale for so many */
-/* A server ends an export that makes it wait, so none may be left out for long. */
+/* An export reads so many rows from each server in turn, because a server cancels an idle export. */
 constexpr uint64_t TURN_ROWS = 256;
 
 gf_code held_layout_init(struct spread_layout *layout, const gf_node *nodes, size_t n,
@@ -56,7 +56,8 @@ struct cut held_slice(const struct spread_layout *layout, size_t node, uint32_t 
 gf_node *held_layout_nodes(const struct spread_layout *layout, const gf_job_args *args,
                            uint32_t share, size_t *n)
 {
-    /* A node that only has a shape is no table, and must not bring a new kind of optimizer. */
+    /* The node that records a shape has the same kind of optimizer as the model's node, because
+     * `status` lists the kinds. But it is no table, so it cannot be rowwise. */
     static const gf_optimizer plain_adagrad = {.kind = GF_ADAGRAD, .lr = 1, .eps = 1};
     const size_t n_model = args->n_nodes;
     size_t n_dimensions = 1;

@@ -31,7 +31,7 @@ static bool may_have_counted(gf_code code)
     return code == GF_OK || code == GF_DEADLINE_EXCEEDED || code == GF_CLIENT_CANCELLED;
 }
 
-/* After a conflict, a program goes on. So any other error comes first. */
+/* Reports any other error before GF_CONFLICT, which programs take to mean that the step counted. */
 static gf_error join_pushes(struct held_op *op)
 {
     gf_error outcome = {};
@@ -53,7 +53,7 @@ static gf_error join_pushes(struct held_op *op)
     const gf_error plain = outcome;
     const bool can_be_completed =
         plain.code == GF_RESOURCE_EXHAUSTED || may_have_counted(plain.code);
-    if (can_be_completed) /* pull_report_written() must not cut the sequence */
+    if (can_be_completed) /* the message leaves room for what pull_report_written() appends */
         report(&outcome, plain.code,
                "%.270s. It may have counted on only some servers, and a repetition completes it. "
                "Unless this client repeats it next, use the sequence %" PRIu64,

@@ -195,7 +195,7 @@ gf_code held_push_new(gf_client *client, const struct spread_job *job, const gf_
         own.tensors = tensors;
         own.part = &part;
         own.job_id = job->ids[share];
-        own.copy = true; /* no buffer is searched */
+        own.copy = true; /* so the push does not look for the tensors in shared memory */
         code = push_request_new(client, &own, options, &requests[share], error);
     }
     if (code == GF_OK)

@@ -197,8 +197,8 @@ static void note_begun_round(gf_client *client, const struct request *push)
         own->begun_round = result.round;
 }
 
-/* Another client's repeat with a new sequence could count twice. Of a push to several shares,
- * lib/held_op.c names it. */
+/* Another client's repeat with a new sequence could count twice. For spread weights,
+ * lib/held_op.c adds the sequence to the message. */
 static void name_drawn_sequence(struct request *push)
 {
     const gf_error plain = push->outcome;

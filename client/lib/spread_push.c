@@ -236,7 +236,7 @@ gf_code spread_push_init(struct spread_push *push, gf_client *client, const stru
     *push = (struct spread_push){.round = args->round, .worker = args->worker};
     if (args->n_rates > 0)
         return report(error, GF_INVALID_ARGUMENT,
-                      "cannot push a learning rate: a spread job has no optimizer");
+                      "cannot push a learning rate: a spread job of sums has no optimizer");
     gf_code code = check_kind(args, error);
     if (code == GF_OK)
         code = push_check(args, &n_dimensions, error);

@@ -35,7 +35,7 @@ struct checkpoint_file_options {
      * names. Such a file is for other programs, and cannot be read here. NULL: the whole state. */
     const char *subtree;
     bool is_weights_only; /* the file is for other programs, too, but has all arrays */
-    bool has_optimizers;  /* or raw ids, or `init`: releases up to 0.19 must refuse the file */
+    bool has_optimizers;  /* the job has an optimizer, raw ids or `init`: see FILE_FORMAT */
     /* For each array: a user may change the length of its first dimension. NULL: for none. */
     const bool *takes_any_length;
     const struct checkpoint_source *source; /* NULL: the arrays have their data */

@@ -41,7 +41,7 @@ const char *optimizer_name(enum optimizer_kind kind);
 const char *optimizer_number_name(enum optimizer_number number);
 bool optimizer_has_number(enum optimizer_kind kind, enum optimizer_number number);
 
-/* Then it has a learning rate. */
+/* True for the kinds that have a learning rate. */
 static inline bool optimizer_takes_gradients(enum optimizer_kind kind)
 {
     return kind >= OPTIMIZER_SGD;

@@ -44,8 +44,8 @@ enum {
 /* The contributions of one round to a table. */
 struct row_fold;
 
-/* Has room for so many contributions, with fewer than 2^31 rows of this width in all. seed: random, so that nobody
- * can choose ids that are slow. Free it with free(). NULL: no memory. */
+/* Has room for so many contributions, with fewer than 2^31 rows of this width in all. seed:
+ * random, so that nobody can choose ids that are slow. Free it with free(). NULL: no memory. */
 struct row_fold *row_fold_new(size_t contributions, uint64_t rows, uint64_t width, uint64_t seed);
 
 /* The ids must be valid. The memory is borrowed until row_fold_run() has returned. */

@@ -308,7 +308,7 @@ struct peer {
     struct job *jobs[LIMIT_USED_JOBS];
     struct name_scope scope; /* the jobs that the client's token covers */
     struct quota quota;      /* the memory quota of the client's token */
-    bool lacks_optimizers;   /* the client is older than they are */
+    bool lacks_optimizers;   /* the client has not sent Hello.knows_optimizers */
     bool reads_only;         /* the client's token does not allow pushes */
     bool is_no_admin;        /* the client's token does not allow the deletion of jobs */
     bool has_loaded_weights; /* the peer is or was part.loader */

@@ -49,8 +49,8 @@ MUST_USE enum code encode_reply(struct arena *arena, const struct core *core,
                                 const struct reply *reply, const struct view_reply *view,
                                 struct encoded *to, uint64_t *body_bytes, struct error *error);
 
-/* Adds the nodes to the reply to a DescribeJob. The nodes of a job never change, so this needs a
- * reference to the job, but not the core's mutex. False: the arena is full. */
+/* Adds the nodes to the reply to a DescribeJob. What can change in a node is atomic, so this needs
+ * a reference to the job, but not the core's mutex. False: the arena is full. */
 MUST_USE bool encode_nodes(struct arena *arena, const struct part *part,
                            struct encoded *description);
 

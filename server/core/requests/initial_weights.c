@@ -3,8 +3,9 @@
  * 1. The connection whose CreateJob makes the part is its *loader*.
  * 2. The loader sends the values in short pushes with `initial`. Each is copied to the results of
  *    the first round. It has no key and no record.
- * 3. Its final push closes that round, whose fold fills tables with `init`. The store writes a snapshot, and the results become the
- *    weights. Until then, pulls wait, other pushes get UNAVAILABLE, and other creators ask again.
+ * 3. Its final push closes that round, whose fold fills tables with `init`. The store writes a
+ *    snapshot, and the results become the weights. Until then, pulls wait, other pushes get
+ *    UNAVAILABLE, and other creators ask again.
  *
  * What can go wrong:
  *   2     the loader is lost, gives up, or is   the part is deleted, and the next CreateJob makes

@@ -66,7 +66,8 @@ static struct id_table *id_table_of(const struct part *part, const struct copied
     return part->held[array_node(node->id)].table;
 }
 
-/* Returns a copy without data and sizes, in which each table has a shape of its own. NULL: no memory. */
+/* Returns a copy without data and sizes, in which each table has a shape of its own.
+ * NULL: no memory. */
 static struct pulled_copy *list_nodes(const struct part *part, const struct pull_offer *ask)
 {
     size_t n_dimensions = 0;
@@ -101,7 +102,8 @@ static struct pulled_copy *list_nodes(const struct part *part, const struct pull
     return copy;
 }
 
-/* Returns the size of the data. has_rows: tables with raw ids have their rows, and not none. */
+/* Returns the size of the data. has_rows: a whole table with raw ids counts with its stored rows,
+ * and otherwise as empty. */
 static uint64_t place_nodes(const struct part *part, struct pulled_copy *copy, bool has_rows)
 {
     uint64_t bytes = copy->ids_bytes;

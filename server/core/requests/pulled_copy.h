@@ -10,8 +10,8 @@ struct copied_node {
     struct node node; /* as the answer has it; `offset` is in pulled_copy.data */
     uint32_t id;
     bool has_ids; /* node.shape[0] ids; false: the whole node */
-    uint64_t
-        from; /* where the ids are in pulled_copy.data, or in a piece the values in the image */
+    /* The offset of the ids in pulled_copy.data. In a piece: that of the values in the image. */
+    uint64_t from;
 };
 
 struct pulled_copy {
@@ -33,8 +33,8 @@ MUST_USE enum code pulled_copy_new(struct core *core, struct part *part,
                                    struct error *error);
 
 /* Copies the newest version. No fold may be changing it. A pull without rows takes its memory only
- * now, because the fold that it waits for may need that. Returns false if the pull is to read
- * the weights themselves, because there is none. If it cannot do that either, it gets an error. */
+ * now, because the fold that it waits for may need that. Without that memory, returns false, and the
+ * pull reads the weights themselves. With raw ids it cannot, so this sets *error and returns true. */
 MUST_USE bool pulled_copy_fill(struct core *core, struct part *part, struct pulled_copy *copy,
                                struct error *error);
 

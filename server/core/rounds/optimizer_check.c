@@ -73,7 +73,7 @@ static enum code check_raw_ids(const struct node_spec *node, struct error *error
     return CODE_OK;
 }
 
-/* Then the limit of the weights' size does not limit the number of rows. */
+/* Such a table has no bytes, so no limit bounds its rows, or the size of a rowwise state. */
 static bool has_empty_rows(const struct node_spec *node)
 {
     for (size_t d = 1; d < node->ndim; d++)

@@ -44,8 +44,8 @@ void pin_unref(struct core *core, struct pin *pin);
 /* Where the array is in the image, which must have it. */
 struct image_span pin_array(const struct pin *pin, uint32_t node, enum array_kind kind);
 
-/* Copies a range of the image that begins at or behind pin->read. One thread at a time may do that, also during
- * a step or a fold. */
+/* Copies a range of the image that begins at or behind pin->read. One thread at a time may do
+ * that, also during a step or a fold. */
 void pin_read(struct pin *pin, uint64_t offset, uint64_t bytes, unsigned char *to);
 
 /* Requests of the job wait for this reader. If it has advanced, their timeouts begin anew. */

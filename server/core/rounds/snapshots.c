@@ -11,7 +11,7 @@ constexpr uint64_t LARGE_LIMIT_BYTES = 1 << 30;
 /* A store keeps its records in memory. They may take this share of LOGGED_MODELS_MAX models. */
 constexpr uint64_t RECORD_SHARE = 64;
 constexpr uint64_t ROUND_RECORD_BYTES = 1024; /* of a push without terms, and of its round */
-constexpr uint64_t SLOT_SPARE_SHARE = 16;     /* with the next one: so that slots seldom grow */
+constexpr uint64_t SLOT_SPARE_SHARE = 16;     /* a slot grows by 1/16 and 1 MiB beyond its need */
 constexpr uint64_t SLOT_SPARE_BYTES = 1 << 20;
 constexpr uint64_t RETRY_SNAPSHOT_MS = 1000;
 constexpr uint64_t LOG_ROOM_BYTES = 4 << 20; /* for a store's log to grow, and to be compacted */

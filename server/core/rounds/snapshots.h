@@ -1,6 +1,7 @@
 /* When a store gets a snapshot of held weights, which replaces the pushes before it.
  *
- * With S bytes of weights and their optimizer's state, the *limit* is 4 S, but at most the larger of S and 1 GiB.
+ * With S bytes of weights and their optimizer's state, the *limit* is 4 S, but at most the larger
+ * of S and 1 GiB.
  * 1. A snapshot begins when the pushes since the last one exceed the limit, or when the store is
  *    short of space. It reads a pin, and the rounds go on. Its record follows theirs.
  * 2. The stored pushes of closed rounds never exceed the limit by more than S / 2. So rounds wait

@@ -1,6 +1,6 @@
 /* A part that holds weights. Version N is version N - 1, updated with the exact sum or mean of round
- * N: see fold/update.h. The part's first round loads the initial weights (requests/initial_weights.c). Only
- * the newest version exists.
+ * N: see fold/update.h. The part's first round loads the initial weights
+ * (requests/initial_weights.c). Only the newest version exists.
  *
  * A fold changes the weights in place, unless a reply or a view still reads them. Then it writes the
  * next version to a second buffer. Small pulls get a copy, so only a large reader causes that.

@@ -1,9 +1,9 @@
 #include "core/rounds/weights_fold.h"
-#include "base/row_shares.h"
 
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/row_shares.h"
 #include "core/rounds/id_tables.h"
 #include "core/rounds/memory.h"
 #include "core/rounds/pins.h"

@@ -3,8 +3,8 @@
 
 #include "core/rounds/batch.h"
 
-/* Gives each item its old weights, its rate, and its seeds or rows. seed: see row_fold_new(). Returns false,
- * and keeps nothing, if there is no memory. */
+/* Gives each item its old weights, its rate, and its seeds or rows. seed: see row_fold_new().
+ * Returns false, and keeps nothing, if there is no memory. */
 MUST_USE bool weights_fold_prepare(struct batch *batch, uint64_t seed);
 
 /* Writes these blocks of the next version, on any thread. The old weights may be gone afterwards,

@@ -241,7 +241,7 @@ static void a_spread_job_of_sums_takes_no_optimizer_and_no_rate(void **state)
     gf_push_args push = push_with_rates(args.name, &(gf_rate){1, 1}, 1);
     push.round = 0;
     assert_int_equal(gf_push(*state, &push, nullptr, &error), GF_INVALID_ARGUMENT);
-    assert_non_null(strstr(error.message, "a spread job has no optimizer"));
+    assert_non_null(strstr(error.message, "a spread job of sums has no optimizer"));
 }
 
 int main(void)

@@ -89,7 +89,11 @@ class ServerEmbeddings(nn.Module):
         return vectors
 
     def _tracked(self, table: str, ids: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
-        """The added zero shows a backward pass that reaches the placeholder, but not the rows."""
+        """Records the gradient of the rows in each backward pass.
+
+        The added zero links them to the placeholder. Its hook detects `backward(inputs=...)`, which
+        would skip the rows.
+        """
         hook = functools.partial(self._add_gradient, table, ids)
         rows.requires_grad_().register_hook(hook)  # type: ignore[no-untyped-call]
         zero = self.placeholder[:0].sum()

@@ -24,7 +24,7 @@ def _from_launcher(variables: tuple[str, ...], default: int) -> int:
 
 
 def _sample(weight: torch.Tensor) -> torch.Tensor:
-    """A write through `.data` leaves `_version` unchanged. To compare all values would be slow."""
+    """Returns some elements, to detect a write through `.data`, which `_version` misses."""
     return weight.detach()[tuple(slice(None, None, size // 8 + 1) for size in weight.shape)]
 
 
