@@ -22,13 +22,15 @@ STEPS, WARM_UP_STEPS = 10, 5  # the background push begins after the first steps
 
 def model_of(recipe: str) -> tuple[Any, int, int]:
     """Also returns the rows of a batch, and the tokens of a row."""
-    if recipe == "gpt2":
-        return transformers.GPT2LMHeadModel(transformers.GPT2Config()), 8, 1024
-    if recipe == "tiny":
-        small = transformers.GPT2Config(n_layer=1, n_embd=32, n_head=2, vocab_size=100)
-        return transformers.GPT2LMHeadModel(small), 2, 16
+    size = {"num_hidden_layers": 2, "vocab_size": 8000} if recipe.startswith("small-") else {}
+    if recipe.endswith("gpt2"):
+        return transformers.GPT2LMHeadModel(transformers.GPT2Config(**size)), 8, 1024
+    if recipe.endswith("tiny"):
+        tiny = transformers.GPT2Config(n_layer=1, n_embd=32, n_head=2, vocab_size=100)
+        return transformers.GPT2LMHeadModel(tiny), 2, 16
+    size.setdefault("num_hidden_layers", 22)
     tiny_llama = transformers.LlamaConfig(
-        hidden_size=2048, intermediate_size=5632, num_hidden_layers=22, num_key_value_heads=4
+        hidden_size=2048, intermediate_size=5632, num_key_value_heads=4, **size
     )
     base = transformers.LlamaForCausalLM(tiny_llama).to(torch.bfloat16)
     adapter = peft.LoraConfig(r=16, target_modules="all-linear", lora_dropout=0.05)
@@ -75,6 +77,8 @@ def main() -> None:
         sys.exit("cannot report the time: this worker has joined too late")
     times = [clock.ends[step + 1] - clock.ends[step] for step in range(WARM_UP_STEPS, STEPS)]
     print(f"a step takes {statistics.median(times):.3f} s, of", *(f"{t:.3f}" for t in times))
+    if torch.cuda.is_available():
+        print(f"the GPU's peak is {torch.cuda.max_memory_reserved() / 2**30:.2f} GiB")
 
 
 if __name__ == "__main__":

@@ -71,7 +71,8 @@ def _preload(inherited):
 def _settings(directory, gpus):
     if IS_REAL:
         everything = ",".join(map(str, range(torch.cuda.device_count())))
-        return {"CUDA_VISIBLE_DEVICES": os.environ.get("CUDA_VISIBLE_DEVICES", everything)}
+        visible = os.environ.get("CUDA_VISIBLE_DEVICES", everything).split(",")
+        return {"CUDA_VISIBLE_DEVICES": ",".join(visible[:gpus])}
     return {
         "FAKECUDA_DIRECTORY": str(directory),
         "FAKECUDA_LOG": str(Path(directory, "cuda.log")),

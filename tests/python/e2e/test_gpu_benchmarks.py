@@ -1,4 +1,4 @@
-"""tests/benchmarks/gpu_rounds and gpu_training run to their end, at small sizes."""
+"""tests/benchmarks/gpu_report, gpu_rounds and gpu_training run to their end, at small sizes."""
 
 import os
 import re
@@ -21,6 +21,22 @@ def output_of(program, *arguments, environment):
     return subprocess.check_output(command, env=variables, text=True)
 
 
+@pytest.mark.ci
+def test_the_report_has_each_answer_and_names_a_failed_test(tmp_path):
+    pytest.importorskip("peft")
+    junit = tmp_path / "gpu.xml"
+    junit.write_text(
+        '<testsuite><testcase name="good"/><testcase name="bad"><failure>'
+        "E  AssertionError: Traceback\nE  ValueError: other bits</failure></testcase></testsuite>"
+    )
+    options = ["--trial", "--tests", junit]
+    output = output_of("gpu_report", *options, environment=gpus.variables(tmp_path))
+    assert "failure: bad: ValueError: other bits\n1 of the 2 tests" in output
+    assert re.search(r"^tiny, alone: [\d.]+ s", output, re.MULTILINE)
+    assert re.search(r"^\| 4x64K:2:cuda(?: \| [\d.]+){4} \|$", output, re.MULTILINE)
+    assert re.search(r"^\| read-only shared memory \|  \| [\d.]+ \|$", output, re.MULTILINE)
+
+
 def test_each_row_of_rounds_gets_a_time_for_each_system(tmp_path):
     rows = ["4x64K:2:cuda", "4x64K:3:cpu"]
     options = ["--runs=1", "--seconds=0"]
@@ -33,4 +49,4 @@ def test_a_training_gets_a_time_with_two_workers_and_with_ddp():
     pytest.importorskip("peft")
     without_gpu = {**os.environ, "CUDA_VISIBLE_DEVICES": ""}
     output = output_of("gpu_training", "tiny", "--modes", "two-2", "ddp", environment=without_gpu)
-    assert re.findall(r"^tiny, (\S+): [\d.]+ s$", output, re.MULTILINE) == ["two-2", "ddp"]
+    assert re.findall(r"^tiny, (\S+): [\d.]+ s, ", output, re.MULTILINE) == ["two-2", "ddp"]
