@@ -12,8 +12,8 @@
  * All paths begin with a random key. Without the address that this command prints, other users of
  * the machine and other dashboards cannot read the jobs.
  *
- * One thread answers all requests in turn. Servers that do not answer are asked again so rarely
- * that this takes at most a tenth of the time. */
+ * One thread answers all requests in turn. It leaves out a server that has not answered, until
+ * a probe in the background gets an answer. */
 #include <arpa/inet.h>
 #include <errno.h>
 #include <inttypes.h>
@@ -26,10 +26,10 @@
 #include "dashboard/dashboard.h"
 #include "interrupt.h"
 #include "member_list.h"
+#include "probe.h"
 #include "snapshot.h"
 
 enum {
-    PAUSE_S = 1, /* the shortest pause before an unresponsive server is retried */
     IDLE_S = 10, /* idle connections are closed to free their slots for the browser */
     PATH_ROOM = 1024,
     ID_ROOM = 24,
@@ -60,8 +60,7 @@ const struct command_option dashboard_options[] = {
 struct dashboard {
     char key[2 * KEY_BYTES + 2]; /* the secret start of all paths: "/" and hexadecimal digits */
     struct http_clients http;
-    /* Until this time, a server that did not answer is not asked again. */
-    double pause_ends_s[SERVERS_MAX];
+    struct probe *probes[SERVERS_MAX]; /* of the servers that have not answered; else NULL */
 };
 
 /* -- Asking the servers -- */
@@ -70,19 +69,13 @@ struct dashboard {
 static json_t *ask_server(struct dashboard *dashboard, size_t i, const char *path)
 {
     struct http_client *server = &dashboard->http.one[i];
-    const double start_s = clock_seconds();
-    if (server->is_gone || start_s < dashboard->pause_ends_s[i])
+    struct probe **probe = &dashboard->probes[i];
+    if (server->is_gone || (*probe != NULL && !probe_is_done(*probe)))
         return NULL;
-    json_t *json = http_get_json(server, path);
-    if (json != NULL || (server->status != STATUS_TIMEOUT && server->status != STATUS_UNREACHABLE))
-        return json;
-    const double now_s = clock_seconds();
-    int unresponsive_servers = 1;
-    for (size_t other = 0; other < dashboard->http.n; other++)
-        unresponsive_servers += dashboard->pause_ends_s[other] > now_s;
-    dashboard->pause_ends_s[i] =
-        now_s + (double)PAUSE_S + 10 * (now_s - start_s) * unresponsive_servers;
-    return NULL;
+    const bool may_answer = *probe == NULL || probe_finish(*probe);
+    json_t *json = may_answer ? http_get_json(server, path) : NULL;
+    *probe = http_lacks_answer(server) ? probe_start(server, dashboard->http.timeout_ms) : NULL;
+    return json;
 }
 
 /* An answer with an HTTP status other than 200. */
@@ -159,6 +152,7 @@ static json_t *get_all_jobs(struct dashboard *dashboard)
         return explain_no_response(dashboard);
     json_object_foreach(found, key, job)
     {
+        job_note_absent_servers(job, &dashboard->http);
         json_array_append(jobs, job);
     }
     return json_pack("{s:O, s:O, s:O*, s:O*, s:o}", "jobs", jobs, "errors", errors, "members",
@@ -181,6 +175,7 @@ static json_t *get_one_job(struct dashboard *dashboard, const char *url, const c
             job_add(found, answer, false);
     }
     json_t *job = json_object_iter_value(json_object_iter(found));
+    job_note_absent_servers(job, &dashboard->http);
     return job != NULL ? json_incref(job) : explain_no_response(dashboard);
 }
 
@@ -326,7 +321,6 @@ static bool make_key(struct dashboard *dashboard)
 
 static enum exit_status serve_dashboard(struct dashboard *dashboard, unsigned port)
 {
-    interrupt_catch();
     struct MHD_Daemon *daemon = make_key(dashboard) ? start_daemon(dashboard, port) : NULL;
     if (daemon == NULL) {
         print_failure(STATUS_FAILED, "cannot listen on port %u: %s", port, strerror(errno));
@@ -359,11 +353,15 @@ static enum exit_status check_access(struct dashboard *dashboard)
 enum exit_status dashboard_command(const struct command_line *line)
 {
     static struct dashboard dashboard;
+    interrupt_catch();
     enum exit_status status = http_clients_open(&dashboard.http, line);
     if (status == STATUS_DONE)
         status = check_access(&dashboard);
     if (status == STATUS_DONE)
         status = serve_dashboard(&dashboard, (unsigned)command_line_number(line, "port"));
+    for (size_t i = 0; i < SERVERS_MAX; i++)
+        if (dashboard.probes[i] != NULL)
+            probe_finish(dashboard.probes[i]);
     http_clients_close(&dashboard.http);
     return status;
 }

@@ -49,6 +49,19 @@ void http_clients_close(struct http_clients *all);
 void http_clients_add_member(struct http_clients *all, const struct http_client *source,
                              const char *address);
 
+/* Opens a second client with the token of `like`, for another thread. It borrows the address. Call
+ * http_client_close() after every status. */
+enum exit_status http_client_open_like(struct http_client *http, const char *address,
+                                       const struct http_client *like, long timeout_ms);
+void http_client_close(struct http_client *http);
+
+/* The last request has timed out, or found no server. */
+static inline bool http_lacks_answer(const struct http_client *http)
+{
+    return http->error[0] != '\0' &&
+           (http->status == STATUS_TIMEOUT || http->status == STATUS_UNREACHABLE);
+}
+
 /* GETs a path, such as "/metrics". Returns a text that the caller frees, or NULL after a
  * failure. */
 char *http_get(struct http_client *http, const char *path);

@@ -1,5 +1,9 @@
 #include "joined_job.h"
 
+/* A server is slow if workers wait so much longer for it than for most others. */
+constexpr long long SLOW_FACTOR = 2;
+constexpr long long SLOW_EXCESS_MS = 50;
+
 const json_t *job_open_round(const json_t *job)
 {
     const json_t *rounds = json_object_get(job, "rounds");
@@ -124,9 +128,75 @@ static json_t *slowest_share(const json_t *job)
     return json_object_get(json_object_get(job, "spread"), "slowest");
 }
 
-static long long exchange_ms_of(const json_t *job)
+static bool delays_more(const json_t *job, const json_t *other)
 {
-    return member_integer(slowest_share(job), "exchange_ms");
+    const json_t *a = slowest_share(job), *b = slowest_share(other);
+    if (member_integer(a, "wait_ms") != member_integer(b, "wait_ms"))
+        return member_integer(a, "wait_ms") > member_integer(b, "wait_ms");
+    return member_integer(a, "exchange_ms") > member_integer(b, "exchange_ms");
+}
+
+/* Of two middle numbers, the lower one. */
+static long long median_of_list(const json_t *list)
+{
+    const size_t n = json_array_size(list);
+    long long median = 0;
+    for (size_t i = 0; i < n; i++) {
+        const long long number = json_integer_value(json_array_get(list, i));
+        size_t n_lower = 0;
+        for (size_t k = 0; k < n; k++)
+            n_lower += json_integer_value(json_array_get(list, k)) < number;
+        if (n_lower <= (n - 1) / 2 && number > median)
+            median = number;
+    }
+    return median;
+}
+
+static void join_waits(json_t *job, const json_t *other)
+{
+    json_t *spread = json_object_get(job, "spread");
+    json_t *waits = json_object_get(spread, "waits_ms");
+    json_array_extend(waits, json_object_get(json_object_get(other, "spread"), "waits_ms"));
+    if (delays_more(other, job))
+        copy_member(spread, json_object_get(other, "spread"), "slowest");
+    json_t *slowest = slowest_share(job);
+    const long long wait_ms = member_integer(slowest, "wait_ms"), usual_ms = median_of_list(waits);
+    json_object_set_new(slowest, "usual_wait_ms", json_integer(usual_ms));
+    json_object_set_new(
+        slowest, "is_slow",
+        json_boolean(wait_ms / SLOW_FACTOR >= usual_ms && wait_ms - usual_ms >= SLOW_EXCESS_MS));
+}
+
+static bool list_has(const json_t *list, const json_t *value)
+{
+    for (size_t i = 0; i < json_array_size(list); i++)
+        if (json_equal(json_array_get(list, i), value))
+            return true;
+    return false;
+}
+
+/* Appends the elements of a list that the job's list lacks. */
+static void merge_lists(json_t *job, const json_t *other, const char *key)
+{
+    json_t *list = json_object_get(job, key), *more = json_object_get(other, key);
+    if (list == nullptr)
+        copy_member(job, other, key);
+    for (size_t i = 0; list != nullptr && i < json_array_size(more); i++)
+        if (!list_has(list, json_array_get(more, i)))
+            json_array_append(list, json_array_get(more, i));
+}
+
+/* Only a table with raw ids has a capacity, and counts the rows of its own share. */
+static void join_tables(json_t *job, const json_t *other)
+{
+    size_t i;
+    json_t *table;
+    json_array_foreach(json_object_get(job, "tables"), i, table)
+    {
+        if (json_object_get(table, "capacity") != nullptr)
+            add_member(table, json_array_get(json_object_get(other, "tables"), i), "rows");
+    }
+    merge_lists(job, other, "full_tables");
 }
 
 static json_t *held_shares(const json_t *job)
@@ -143,6 +213,14 @@ static void join_weights(json_t *job, const json_t *other)
     add_member(job, other, "weights_bytes");
     if (json_object_get(other, "stored_rows") != nullptr)
         add_member(job, other, "stored_rows");
+    join_tables(job, other);
+    merge_lists(job, other, "disks");
+    /* A restarted server knows of no export, and a failed export may have read only some shares. */
+    if (json_object_get(other, "export_age_ms") == nullptr)
+        json_object_del(job, "export_age_ms");
+    else if (json_object_get(job, "export_age_ms") != nullptr &&
+             member_integer(other, "export_age_ms") > member_integer(job, "export_age_ms"))
+        copy_member(job, other, "export_age_ms");
     for (size_t i = 0; i < sizeof faults / sizeof *faults; i++)
         if (json_object_get(other, faults[i]) != nullptr)
             copy_member(job, other, faults[i]);
@@ -150,10 +228,74 @@ static void join_weights(json_t *job, const json_t *other)
 
 void job_note_server(json_t *job, const char *address)
 {
-    if (held_shares(job) != nullptr)
-        json_object_set_new(json_array_get(held_shares(job), 0), "server", json_string(address));
-    if (slowest_share(job) != NULL)
-        json_object_set_new(slowest_share(job), "server", json_string(address));
+    if (!is_spread_job(job))
+        return;
+    json_auto_t *server = json_string(address);
+    json_object_set(json_array_get(held_shares(job), 0), "server", server);
+    json_object_set(json_array_get(json_object_get(job, "disks"), 0), "server", server);
+    json_object_set(slowest_share(job), "server", server);
+    json_object_set_new(json_object_get(job, "spread"), "addresses", json_pack("[O]", server));
+}
+
+bool job_lacks_server(const json_t *job)
+{
+    const json_t *absent = json_object_get(json_object_get(job, "spread"), "servers_without_share");
+    return absent != nullptr && (long long)json_array_size(absent) >= job_unseen_shares(job);
+}
+
+/* Workers that wait for a missing server look lost to the other servers. */
+static void forget_workers(json_t *job)
+{
+    if (json_object_get(job, "lost_workers") != nullptr)
+        json_array_remove(json_object_get(job, "warnings"), 0);
+    json_object_del(job, "lost_workers");
+    json_object_del(job, "workers");
+    json_object_del(job, "worker_counts");
+}
+
+void job_note_absent_servers(json_t *job, const struct http_clients *http)
+{
+    json_t *spread = json_object_get(job, "spread");
+    if (job_unseen_shares(job) <= 0)
+        return;
+    json_t *absent = json_array();
+    for (const struct http_client *server = http->one; server < http->one + http->n; server++) {
+        json_auto_t *address = json_string(server->address);
+        if (!server->is_member && !list_has(json_object_get(spread, "addresses"), address))
+            json_array_append_new(absent, json_pack("{s:O, s:b}", "address", address, "answers",
+                                                    server->error[0] == '\0' || server->not_found));
+    }
+    json_object_set_new(spread, "servers_without_share", absent);
+    if (job_lacks_server(job))
+        forget_workers(job);
+}
+
+static long long workers_seen(const json_t *job)
+{
+    long long n = 0;
+    const char *state;
+    json_t *count;
+    json_object_foreach(json_object_get(job, "worker_counts"), state, count)
+    {
+        n += json_integer_value(count);
+    }
+    return n;
+}
+
+/* Each share sees all workers, unless its server has restarted. So one share speaks for them: that
+ * with most warnings, or else with most workers. */
+static void join_workers(json_t *job, const json_t *other)
+{
+    static const char *const keys[] = {"warnings", "lost_workers", "non_finite", "workers",
+                                       "worker_counts"};
+    const size_t n_own = json_array_size(json_object_get(job, "warnings"));
+    const size_t n_other = json_array_size(json_object_get(other, "warnings"));
+    if (n_other != n_own ? n_other < n_own : workers_seen(other) <= workers_seen(job))
+        return;
+    for (size_t i = 0; i < sizeof keys / sizeof *keys; i++) {
+        json_object_del(job, keys[i]);
+        copy_member(job, other, keys[i]);
+    }
 }
 
 /* Returns the answer that now describes both. */
@@ -167,21 +309,20 @@ static json_t *join_shares(json_t *a, json_t *b)
         join_weights(job, other);
     else
         join_rounds(job, other);
+    merge_lists(json_object_get(job, "spread"), json_object_get(other, "spread"), "addresses");
     add_member(job, other, "job_memory_bytes");
+    if (json_object_get(other, "pushed_bytes") == NULL)
+        json_object_del(job, "pushed_bytes");
+    else if (json_object_get(job, "pushed_bytes") != NULL)
+        add_member(job, other, "pushed_bytes");
     if (member_integer(other, "number") < member_integer(job, "number")) {
         /* The dashboard charts the nodes of the share with the lowest number. */
         copy_member(job, other, "number");
         copy_member(job, other, "spec");
         copy_member(job, other, "created");
     }
-    if (exchange_ms_of(other) > exchange_ms_of(job))
-        copy_member(json_object_get(job, "spread"), json_object_get(other, "spread"), "slowest");
-    if (json_array_size(json_object_get(other, "warnings")) >
-        json_array_size(json_object_get(job, "warnings"))) {
-        copy_member(job, other, "warnings");
-        copy_member(job, other, "lost_workers");
-        copy_member(job, other, "non_finite");
-    }
+    join_waits(job, other);
+    join_workers(job, other);
     if (json_object_get(other, "reason") != NULL) {
         copy_member(job, other, "state");
         copy_member(job, other, "reason");

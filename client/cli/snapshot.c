@@ -113,11 +113,10 @@ static json_t *read_part(struct http_client *server, const json_t *entry)
     return job;
 }
 
-/* Asks each of the user's servers for its share, and notes those that show none. */
+/* Asks each of the user's servers for its share. */
 static json_t *read_shares(struct http_clients *http, const json_t *entry)
 {
     json_auto_t *found = json_object();
-    json_auto_t *absent = json_array();
     for (struct http_client *server = http->one; server < http->one + http->n; server++) {
         if (server->is_member)
             continue;
@@ -125,13 +124,9 @@ static json_t *read_shares(struct http_clients *http, const json_t *entry)
         job_note_server(share, server->address);
         if (is_spread_job(share))
             job_add(found, share, false);
-        else
-            json_array_append_new(absent, json_pack("{s:s, s:b}", "address", server->address,
-                                                    "answers", server->error[0] == '\0'));
     }
     json_t *job = json_object_iter_value(json_object_iter(found));
-    if (job_unseen_shares(job) > 0)
-        json_object_set(json_object_get(job, "spread"), "servers_without_share", absent);
+    job_note_absent_servers(job, http);
     return json_incref(job);
 }
 

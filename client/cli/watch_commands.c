@@ -13,11 +13,11 @@
 #include "interrupt.h"
 #include "member_list.h"
 #include "snapshot.h"
+#include "worker_status.h"
 
 enum {
     WATCH_TIMEOUT_MS = 10000, /* default timeout: limits the delay from an unresponsive server */
-    LABEL_MAX = 512,
-    UNRESPONSIVE_SHOWN = 10
+    LABEL_MAX = 512
 };
 
 /* -- Tables -- */
@@ -127,16 +127,18 @@ static void print_shares(FILE *out, const json_t *job)
         fprintf(out, "%s: is spread over %lld server%s\n", name, servers,
                 text_plural((uint64_t)servers));
         print_held_shares(out, name, spread);
-        if (servers > 1 && member_integer(slowest, "exchange_ms") > 0)
-            fprintf(out, "%s: the slowest server is %s, with %s for a round's exchange\n", name,
-                    member_text(slowest, "server"), member_ms(slowest, "exchange_ms").text);
+        if (json_is_true(json_object_get(slowest, "is_slow")))
+            fprintf(out,
+                    "%s: the slowest server is %s: workers wait %s for it, and %s for others\n",
+                    name, member_text(slowest, "server"), member_ms(slowest, "wait_ms").text,
+                    member_ms(slowest, "usual_wait_ms").text);
         return;
     }
     fprintf(out, "%s: is a spread job, and this is only share%s ", name,
             text_plural(json_array_size(shares)));
     print_ranges(out, shares);
     fprintf(out, " of %lld", servers);
-    if ((long long)json_array_size(absent) < job_unseen_shares(job)) {
+    if (!job_lacks_server(job)) {
         fputs(". To see the whole job, give --server all its servers\n", out);
         return;
     }
@@ -165,12 +167,16 @@ static void print_state(FILE *out, const json_t *job, const json_t *open)
     const json_t *waiting = json_array_get(json_object_get(job, "waiting_parts"), 0);
     if (strcmp(state, "finished") == 0)
         fprintf(out, "finished %s ago\n", member_ms(job, "state_ms").text);
+    else if (job_lacks_server(job))
+        fprintf(out, "waits for a server\n");
     else if (job_unseen_shares(job) > 0 && member_integer(open, "pushes") == 0)
         fprintf(out, "unknown\n");
     else if (waiting != NULL && member_integer(open, "pushes") == 0)
         fprintf(out, "in part %s\n", member_text(waiting, "part"));
     else if (strcmp(state, "idle") == 0)
         fprintf(out, "no push yet\n");
+    else if (job_awaits_return(job))
+        fprintf(out, "no workers yet\n");
     else if (strcmp(state, "no workers") == 0)
         fprintf(out, "no workers for %s\n", member_ms(job, "state_ms").text);
     else if (member_integer(open, "pushes") == 0) /* all workers compute */
@@ -236,20 +242,45 @@ static void print_wait(FILE *out, const json_t *job, const char *label)
 {
     const json_t *missing = json_object_get(job_open_round(job), "missing_workers");
     if (strcmp(member_text(job, "state"), "waiting") != 0 || json_array_size(missing) == 0 ||
-        json_is_true(json_object_get(job, "internal")))
+        json_is_true(json_object_get(job, "internal")) || job_lacks_server(job))
         return;
     fprintf(out, "%s: waits for worker%s ", label, text_plural(json_array_size(missing)));
     print_ranges(out, missing);
     fprintf(out, ", for %s\n", member_ms(job, "state_ms").text);
 }
 
-static void print_warnings(FILE *out, const json_t *job)
+static void print_sentences(FILE *out, const json_t *job, const char *key)
 {
-    const json_t *warnings = json_object_get(job, "warnings");
+    const json_t *warnings = json_object_get(job, key);
     for (size_t i = 0; i < json_array_size(warnings); i++)
         if (json_is_string(json_array_get(warnings, i)))
             fprintf(out, "%s: WARNING: %s\n", member_text(job, "name"),
                     json_string_value(json_array_get(warnings, i)));
+}
+
+/* diskText() in dashboard.js has the same words. */
+static void print_disk(FILE *out, const json_t *disk)
+{
+    fputs("the disk", out);
+    print_clean(out, " of ", json_string_value(json_object_get(disk, "server")));
+    fprintf(out, " has %s of %s in use\n",
+            text_bytes((uint64_t)member_integer(disk, "used_bytes")).text,
+            text_bytes((uint64_t)member_integer(disk, "size_bytes")).text);
+}
+
+static void print_warnings(FILE *out, const json_t *job)
+{
+    size_t i;
+    json_t *disk;
+    print_sentences(out, job, "warnings");
+    print_sentences(out, job, "full_tables");
+    json_array_foreach(json_object_get(job, "disks"), i, disk)
+    {
+        if (!json_is_true(json_object_get(disk, "is_nearly_full")))
+            continue;
+        fprintf(out, "%s: WARNING: ", member_text(job, "name"));
+        print_disk(out, disk);
+    }
 }
 
 /* One line for each job or part that is not elastic, about its open round. */
@@ -308,6 +339,7 @@ static void print_plain_jobs(FILE *out, const struct snapshot *snapshot, const j
             print_held_weights(out, job, job_label(snapshot, job, label));
         if (is_spread_job(job))
             print_shares(out, job);
+        print_worker_counts(out, job, job_label(snapshot, job, label));
         print_wait(out, job, job_label(snapshot, job, label));
         print_waiting_parts(out, job);
     }
@@ -353,23 +385,35 @@ static void print_job_rounds(const json_t *job)
     }
 }
 
-/* Prints the workers for which a job waits, and how long each has sent nothing. */
-static void print_unresponsive_workers(const json_t *job)
+static void print_held_details(const json_t *job)
 {
-    const json_t *missing = json_object_get(job, "missing");
-    const size_t n = json_array_size(missing);
-    if (strcmp(member_text(job, "state"), "waiting") != 0 || n == 0)
+    size_t i;
+    json_t *entry;
+    if (json_object_get(job, "version") == NULL)
         return;
     putchar('\n');
-    for (size_t i = 0; i < n && i < UNRESPONSIVE_SHOWN; i++) {
-        const json_t *worker = json_array_get(missing, i);
-        const char *host = member_text(worker, "host");
-        printf("worker %lld%s%s%s has sent nothing for %s\n", member_integer(worker, "worker"),
-               host[0] == '\0' ? "" : " (", host, host[0] == '\0' ? "" : ")",
-               member_ms(worker, "silent_ms").text);
+    if (json_object_get(job, "lr") != NULL) {
+        printf("the learning rate is %g", member_number(job, "lowest_lr"));
+        if (member_number(job, "lr") > member_number(job, "lowest_lr"))
+            printf(" to %g", member_number(job, "lr"));
+        putchar('\n');
     }
-    if (n > UNRESPONSIVE_SHOWN)
-        printf("... and %zu more workers\n", n - UNRESPONSIVE_SHOWN);
+    json_array_foreach(json_object_get(job, "tables"), i, entry)
+    {
+        printf("the table '%s' has %s", member_text(entry, "name"),
+               text_count((uint64_t)member_integer(entry, "rows")).text);
+        if (json_object_get(entry, "capacity") != NULL)
+            printf(" of %s", text_count((uint64_t)member_integer(entry, "capacity")).text);
+        puts(" rows");
+    }
+    json_array_foreach(json_object_get(job, "disks"), i, entry)
+    {
+        print_disk(stdout, entry);
+    }
+    if (json_object_get(job, "export_age_ms") != NULL)
+        printf("the last export was %s ago\n", member_ms(job, "export_age_ms").text);
+    else
+        puts("no export since the server started");
 }
 
 /* -- status -- */
@@ -409,7 +453,8 @@ static void print_snapshot(const struct snapshot *snapshot, bool is_one_job)
     member_list_print(stdout, snapshot->members);
     print_jobs(stdout, snapshot, NULL);
     for (size_t i = 0; i < json_array_size(snapshot->jobs); i++)
-        print_elastic_step(stdout, json_array_get(snapshot->jobs, i));
+        if (is_elastic_job(json_array_get(snapshot->jobs, i)))
+            print_elastic_step(stdout, json_array_get(snapshot->jobs, i));
     for (size_t i = 0; i < json_array_size(snapshot->jobs); i++)
         print_reason(json_array_get(snapshot->jobs, i));
     if (!is_one_job || job == NULL || snapshot->parts)
@@ -417,8 +462,9 @@ static void print_snapshot(const struct snapshot *snapshot, bool is_one_job)
     print_restored(job);
     if (is_elastic_job(job))
         return;
+    print_held_details(job);
     print_job_rounds(job);
-    print_unresponsive_workers(job);
+    print_workers(job);
 }
 
 /* If a server does not answer, shows the others. */

@@ -9,6 +9,7 @@
 #include "lib/own_pushes.h"
 #include "lib/pull.h"
 #include "lib/push.h"
+#include "link/clock.h"
 #include "link/report.h"
 #include "link/request_queue.h"
 
@@ -17,6 +18,7 @@ struct held_op {
     struct spread_job *job;
     uint32_t n;
     unsigned in_flight, pushes_in_flight;
+    uint64_t started_ms;
     void *copies; /* of the push */
     struct held_pull pull;
     gf_push_result pushed;
@@ -96,6 +98,8 @@ static void request_ended(struct request *request)
 {
     gf_op *share = request->owner;
     struct held_op *op = share->planned;
+    if (request->outcome.code == GF_OK)
+        spread_job_note_wait(op->job, (uint32_t)(share - op->shares), op->started_ms);
     if (request == share->push) {
         own_pushes_watcher.push_ended(share);
         if (request->outcome.code != GF_OK && share->pull != nullptr)
@@ -124,8 +128,12 @@ static void held_op_start(gf_op *base)
     op->pushes_in_flight = op->shares->push != nullptr ? op->n : 0;
     op->in_flight = op->pushes_in_flight + (op->shares->pull != nullptr ? op->n : 0);
     base->client->pushes_in_flight += op->pushes_in_flight > 0;
+    op->started_ms = clock_now_ms();
     for (gf_op *share = op->shares; share < op->shares + op->n; share++) {
         own_pushes_watcher.begin(share, false, nullptr); /* only a numbered round can fail */
+        if (share->push != nullptr)
+            push_report_wait(share->push,
+                             spread_job_take_wait(op->job, (uint32_t)(share - op->shares)));
         submit(share, share->push);
         submit(share, share->pull);
     }

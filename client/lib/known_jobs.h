@@ -61,7 +61,9 @@ struct own_rounds {
     struct own_round standing;  /* the last one that has ended without a refusal */
     enum own_conflict conflict; /* in the round of `submitted` */
     uint64_t begun_round;       /* the newest round of which the handle knows that it has begun */
-    bool holds_weights;         /* the handle has created or described the part, and knows this */
+    bool has_pulled_version;
+    uint64_t pulled_version; /* of held weights; the next push reports it */
+    bool holds_weights;      /* the handle has created or described the part, and knows this */
 };
 
 /* NULL: the handle does not know the part, or with `adds`, has no memory. Hold the lock. */

@@ -216,9 +216,12 @@ static gf_code begin_push(gf_op *op, bool is_asynchronous, gf_error *error)
     const Gradfold__V1__Push *message = push_message(op->push);
     gf_code code = GF_OK;
     op->push->link->owes_goodbye = true;
+    struct own_rounds *own =
+        known_jobs_own_rounds(op->client, push_address(op->push), message->has_round);
+    if (own != NULL && own->has_pulled_version)
+        push_report_version(op->push, own->pulled_version);
     if (!message->has_round)
         return GF_OK;
-    struct own_rounds *own = known_jobs_own_rounds(op->client, push_address(op->push), true);
     if (own == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a push");
     if (message->final)
@@ -292,6 +295,18 @@ static void own_pushes_note_failure(gf_op *op)
                push_message(op->push)->sequence);
 }
 
+static void own_pushes_note_end(gf_op *op)
+{
+    own_pushes_note_failure(op);
+    if (op->pull == NULL || op->pull->outcome.code != GF_OK)
+        return;
+    struct own_rounds *own = known_jobs_own_rounds(op->client, pull_address(op->pull), false);
+    if (own != NULL && own->holds_weights) {
+        own->has_pulled_version = true;
+        own->pulled_version = pull_round(op->pull);
+    }
+}
+
 static void own_pushes_note_seen(gf_op *op)
 {
     struct earlier_push *earlier = op->watched;
@@ -308,6 +323,6 @@ static void own_pushes_release(gf_op *op)
 
 const struct op_watcher own_pushes_watcher = {.begin = own_pushes_begin,
                                               .push_ended = own_pushes_end,
-                                              .ended = own_pushes_note_failure,
+                                              .ended = own_pushes_note_end,
                                               .outcome_read = own_pushes_note_seen,
                                               .free = own_pushes_release};

@@ -5,6 +5,7 @@
  *   - A pull names the handle's last push to a numbered round. The server then knows which round a
  *     pull without a number means, and which worker has returned after a restart. With held
  *     weights, a push to the open round counts too, as soon as its answer has named the round.
+ *   - A push to held weights reports the last version that the handle has pulled.
  *   - A push repeats one whose call has failed: see lib/failed_pushes.h.
  *
  * The elastic loop and the collectives have their own rules, and do not use this file. */

@@ -670,6 +670,16 @@ void push_set_after(struct request *request, uint64_t *sequences, size_t n)
     push_of(request)->message.n_after = n;
 }
 
+void push_report_version(struct request *request, uint64_t pulled_version)
+{
+    SET(&push_of(request)->message, pulled_version, pulled_version);
+}
+
+void push_report_wait(struct request *request, uint64_t waited_ms)
+{
+    SET(&push_of(request)->message, waited_ms, (uint32_t)MIN(waited_ms, UINT32_MAX));
+}
+
 void push_result(const struct request *request, gf_push_result *result)
 {
     *result = ((const struct push_request *)request)->result;

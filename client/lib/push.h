@@ -67,4 +67,8 @@ uint64_t push_job_id(const struct request *request);
  * before the submission. */
 void push_set_after(struct request *request, uint64_t *sequences, size_t n);
 
+/* These add numbers for status reports to a push that is not submitted yet. */
+void push_report_version(struct request *request, uint64_t pulled_version);
+void push_report_wait(struct request *request, uint64_t waited_ms);
+
 void push_result(const struct request *request, gf_push_result *result);

@@ -166,7 +166,7 @@ gf_code spec_message_init(struct spec_message *spec, const gf_job_args *args, gf
             SET(spec->message.nodes[tensor->node], stored_rows, tensor->shape[0]);
     }
     spec->message.n_nodes = args->n_nodes;
-    /* They only serve an export, so they must not keep a job from being created. */
+    /* They only serve an export and the dashboard, so they must not keep a job from being created. */
     if (args->given_names != nullptr &&
         gradfold__v1__job_spec__get_packed_size(&spec->message) > SPEC_BYTES_MAX)
         spec->message.given_names = nullptr;

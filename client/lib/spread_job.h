@@ -14,10 +14,11 @@ struct spread_job {
     _Atomic uint64_t after_conflict;
 
     /* The handle's lock guards these fields. */
-    uint64_t open_round;   /* this round has begun on all servers */
-    struct own_rounds own; /* without `conflict` */
-    struct list pushes;    /* the operations whose push is in flight */
-    uint32_t flying;       /* pieces that the last push needed to cover the round trip */
+    uint64_t open_round;             /* this round has begun on all servers */
+    struct own_rounds own;           /* without `conflict` */
+    struct list pushes;              /* the operations whose push is in flight */
+    uint32_t flying;                 /* pieces that the last push needed to cover the round trip */
+    uint64_t waited_ms[SERVERS_MAX]; /* the longest wait for each share since its last report */
 
     struct held_export *export; /* belongs to the one thread that calls gf_pull_piece(); or NULL */
 
@@ -35,6 +36,11 @@ static inline struct link *spread_link(gf_client *client, const char *job, uint3
     const gf_part part = spread_part(share);
     return client_link(client, job, &part);
 }
+
+/* A server cannot see a delay in front of itself, so the handle measures its waits and reports them
+ * with its pushes. Note only requests that do not wait for other workers. Hold the lock. */
+void spread_job_note_wait(struct spread_job *job, uint32_t share, uint64_t since_ms);
+uint64_t spread_job_take_wait(struct spread_job *job, uint32_t share);
 
 /* NULL is allowed. */
 void spread_job_release(struct spread_job *job);

@@ -41,6 +41,7 @@ struct step {
     struct request *request;
     enum role role;
     uint32_t index; /* of the piece for ROLE_PIECE, and else of the share */
+    uint64_t submitted_ms;
     gf_gradient stamp;
     double stamp_sum[STAMP_NUMBERS];
 };
@@ -222,6 +223,7 @@ static void step_submit(struct step *step, const gf_error *error)
     request->begun_ms = step->op->begun_ms;
     request->deadline_ms = side->deadline_ms;
     request->link->owes_goodbye |= step->op->own.exists;
+    step->submitted_ms = clock_now_ms();
     side->in_flight++;
     list_append(&step->op->steps, &step->entry);
     request_submit(request);
@@ -278,6 +280,8 @@ static void submit_final(struct spread_op *op, uint32_t share)
         return;
     op->shares[share].final = op->shares[share].final == FINAL_DUE ? FINAL_SENT : FINAL_SENT_AGAIN;
     spread_push_final(&op->push, op->base->client, op->job, share, &step->request, &error);
+    if (step->request != NULL)
+        push_report_wait(step->request, spread_job_take_wait(op->job, share));
     step_submit(step, &error);
 }
 
@@ -537,6 +541,10 @@ static void step_ended(struct request *request)
     struct side *side = side_of(op, step->role);
     list_remove(&step->entry);
     side->in_flight--;
+    const bool waits_only_for_server =
+        step->role == ROLE_BEGUN || step->role == ROLE_PIECE || step->role == ROLE_FINAL;
+    if (waits_only_for_server && side->state == SIDE_RUNNING)
+        spread_job_note_wait(op->job, step->index % op->job->layout.n_shares, step->submitted_ms);
     if (step->role == ROLE_SLICES && op->pull.view == NULL)
         op->has_written |= pull_has_written(request);
     if (side->state == SIDE_RUNNING && !take_answer(op, step, &request->outcome))

@@ -13,7 +13,7 @@ const ROUNDS_MAX = 2000; // that the dashboard remembers; more are thinned
 const ABSENT_MAX = 3;    // members that are shown although they are gone
 const EVENTS_MAX = 50;   // on the dashboard
 const SCALARS_MAX = 20;  // each has a chart
-const WORKERS_MAX = 256; // each has a lane
+const WORKERS_MAX = 256; // each has a line in the charts
 const WEIGHT = "weight"; // the scalar that tells a worker's weight in means
 const LANE_ROUNDS = 120; // at most; on a phone, there are fewer
 const LATE_SECONDS = 2;  // a worker that is later than this, and than usual, is an event
@@ -40,8 +40,6 @@ async function getJobs() {
   const answer = await get("v1/jobs");
   problems = answer.errors ?? [];
   members = answer.members ?? [];
-  for (const job of answer.jobs) // only gradfoldctl, which sends `errors`, knows all servers
-    job.lacksServer = problems.length > 0 && job.spread?.shares.length < job.spread?.servers;
   return answer;
 }
 
@@ -90,8 +88,8 @@ function axisText(y, granularity, options, graph) {
   return y.toLocaleString("en", {notation: "compact", maximumSignificantDigits: digits});
 }
 
-/* Python's client stores each other byte of a key as "_" and two digits. Only whole characters
- * beyond ASCII are decoded, because "layer_10" is a name as people write it. */
+/* Python's client of 0.19 gave no names, and stored each other byte of a key as "_" and two digits.
+ * Only whole characters beyond ASCII are decoded, because "layer_10" is a name as people write it. */
 function nodeText(name) {
   const more = "_[89ab][0-9a-f]";
   const character = `_[cd][0-9a-f]${more}|_e[0-9a-f](${more}){2}|_f[0-4](${more}){3}`;
@@ -102,6 +100,19 @@ function nodeText(name) {
       return bytes;
     }
   });
+}
+
+/* Returns a function that tells what the user calls a node, or the tensor of which it is a slice. */
+function givenNames(spec) {
+  let given = new Map();
+  try {
+    given = new Map(Object.entries(JSON.parse(spec.given_names ?? "{}")));
+  } catch { // the server does not check what a program in C has given
+  }
+  return ({id, name}) => {
+    const whole = name.replace(/\.\.slice-\d+$/, "");
+    return String(given.get(whole) ?? (nodeText(whole) || `node ${id}`));
+  };
 }
 
 const roundsText = (n) => `${n.toLocaleString("en")} ${n === 1 ? "round" : "rounds"}`;
@@ -121,8 +132,20 @@ function totalText(job) {
     : `version ${countText(job.version)}`;
 }
 
+/* The servers that a spread job lacks. Only gradfoldctl knows them, if it was given enough servers. */
+function absentServers({spread}) {
+  const absent = spread?.servers_without_share ?? [];
+  return absent.length >= spread?.servers - spread?.shares.length ? absent : [];
+}
+
 /* A job that lacks a server waits, whatever its other servers say. */
-const stateOf = (job) => job.lacksServer && job.state !== "finished" ? "waiting" : job.state;
+const lacksServer = (job) => absentServers(job).length > 0 && job.state !== "finished";
+const stateOf = (job) => lacksServer(job) ? "waiting" : job.state;
+
+const absenceText = ({address, answers}) =>
+  `${address} ${answers ? "has no share of the job" : "does not answer"}`;
+
+const isRestored = (job) => job.restored_round !== undefined;
 
 const stateClass = (state) => state.replaceAll(" ", "-");
 
@@ -134,8 +157,8 @@ function workersText(workers) {
 /* What a job does, and since when. missing: the workers it waits for, if they are known. */
 function sentence(job, missing) {
   const time = timeText(job.state_ms / 1000);
-  if (job.lacksServer && job.state !== "finished")
-    return ["waits for a server that does not answer", ""];
+  if (lacksServer(job))
+    return [`waits for a server: ${absentServers(job).map(absenceText).join(", ")}`, ""];
   if (job.internal && !job.elastic) // the workers have not found each other yet
     return ["waits for workers to join", ""];
   if (job.elastic && job.state === "waiting") // any worker may compute what is missing
@@ -143,6 +166,9 @@ function sentence(job, missing) {
   const other = job.waiting_parts?.[0];
   if (other && ["idle", "no workers"].includes(job.state))
     return [`part ${other.part} waits for ${workersText(other.missing_workers)}`, ""];
+  const isUnvisited = job.worker_counts && sum(Object.values(job.worker_counts)) === 0;
+  if (job.state === "no workers" && isRestored(job) && isUnvisited)
+    return ["no workers yet", `since the restart ${timeText(job.age_ms / 1000)} ago`];
   switch (job.state) {
   case "waiting": return [`waits for ${missing ? workersText(missing) : "workers"}`, `for ${time}`];
   case "no workers": return ["no workers", `for ${time}`];
@@ -158,18 +184,46 @@ function sentence(job, missing) {
 function spreadText({spread}) {
   if (!spread)
     return "";
-  const {shares, servers} = spread;
+  const {shares, servers, slowest = {}} = spread;
   if (shares.length < servers)
     return `only ${shares.length === 1 ? "share" : "shares"} ${shares.join(", ")} of ${servers}`;
-  const slowest = servers > 1 && spread.slowest?.exchange_ms > 0
-    ? `, the slowest is ${spread.slowest.server}` : "";
-  return `spread over ${servers} ${servers === 1 ? "server" : "servers"}${slowest}`;
+  const slow = !slowest.is_slow ? ""
+    : `, the slowest is ${slowest.server}: workers wait ${timeText(slowest.wait_ms / 1000)} for it`;
+  return `spread over ${servers} ${servers === 1 ? "server" : "servers"}${slow}`;
+}
+
+/* print_disk() of gradfoldctl has the same words. */
+const diskText = ({server, used_bytes: used, size_bytes: size}) =>
+  `the disk${server ? ` of ${server}` : ""} has ${bytesText(used)} of ${bytesText(size)} in use`;
+
+/* Returns a sentence for each table and disk that is nearly full. */
+const shortagesOf = ({full_tables: tables = [], disks = []}) =>
+  [...tables, ...disks.filter((disk) => disk.is_nearly_full).map(diskText)];
+
+function exportText(job) {
+  if (job.export_age_ms !== undefined)
+    return `the last export was ${timeText(job.export_age_ms / 1000)} ago`;
+  return isRestored(job) ? "no export since the restart" : "no export yet";
+}
+
+const lrText = ({lr, lowest_lr: lowest}) =>
+  lowest < lr ? `${numberText(lowest)} to ${numberText(lr)}` : numberText(lr);
+
+/* What a worker of a plain job does. open: the job's open round */
+function workerText({worker, state}, job, open) {
+  const words = {active: "computes", idle: "idle", lost: "lost", left: "has left",
+                 "not seen": isRestored(job) ? "not seen since the restart" : "not seen yet"};
+  const isPresent = state === "active" || state === "idle";
+  if (job.state === "waiting" && open.missing.has(worker))
+    return isPresent ? "missing" : `missing, ${words[state]}`;
+  return isPresent && open.final.has(worker) ? "has pushed" : words[state];
 }
 
 /* Returns a sentence for each problem of a job. */
 function problemsOf(job) {
   const {reason, deaths, refusal, skipped_microbatches: skipped} = job;
-  const sentences = [job.damage, reason, ...job.warnings ?? []].filter(Boolean);
+  const sentences = [job.damage, reason, ...job.warnings ?? [], ...shortagesOf(job)]
+    .filter(Boolean);
   if (job.overflowed_node !== undefined)
     sentences.push(`the weights of node ${job.overflowed_node} have overflowed`);
   for (const why of job.excluded_servers ?? [])
@@ -189,11 +243,16 @@ function problemsOf(job) {
 function factsOf(job) {
   const saved = (where, step, ms) => step !== undefined &&
     `${where}: step ${countText(step)}${ms === undefined ? "" : `, ${timeText(ms / 1000)} old`}`;
+  const isPartial = job.spread?.shares.length < job.spread?.servers;
+  const fill = (disk) => disk.used_bytes / disk.size_bytes;
+  const fullest = job.disks?.toSorted((a, b) => fill(b) - fill(a))[0];
   return [
     job.version !== undefined &&
       `holds version ${countText(job.version)} of its weights, ${bytesText(job.weights_bytes)}`,
-    job.spread && `${spreadText(job)}; the charts show share ${job.number}`,
-    job.spread?.shares.length < job.spread?.servers && !job.lacksServer &&
+    job.version !== undefined && exportText(job),
+    fullest && diskText(fullest),
+    spreadText(job) + (isPartial ? `; the charts show share ${job.number}` : ""),
+    isPartial && absentServers(job).length === 0 &&
       "`gradfoldctl dashboard` with all its servers shows the whole job",
     saved("checkpoint", job.checkpoint_step, job.checkpoint_age_ms),
     saved("checkpoint folder", job.folder_step, job.folder_age_ms),
@@ -242,6 +301,10 @@ function setText(e, text) {
   if (e.textContent !== text) // a screen reader would read it again
     e.textContent = text;
 }
+
+const tableRow = ([name, ...cells], className = "") =>
+  element("tr", {className}, element("th", {scope: "row"}, name),
+          ...cells.map((cell) => element("td", {}, cell)));
 
 function show(template) {
   const view = document.getElementById("view");
@@ -406,7 +469,8 @@ class JobView {
     this.scalars = new Set();
     this.eventKeys = new Set(); // of the events that the status of an elastic job has listed
     this.part = null; // whose nodes are known
-    this.nodes = [];
+    this.names = []; // of the nodes
+    this.shareNorms = new Map(); // of a spread job: for each worker, its last norm on each share
     this.view = show("job");
     this.view.querySelector("h1").textContent = name;
     document.title = `${name} – gradfold`;
@@ -418,6 +482,9 @@ class JobView {
     const {name} = this;
     if (only && !(only.endsWith("*") ? name.startsWith(only.slice(0, -1)) : name === only))
       return this.drawState("", onlyText(only));
+    if (!/^[\w.-]{1,255}$/.test(name))
+      return this.drawState("", "no job can have this name");
+    this.job = job ?? this.job; // a deleted job keeps its charts
     do {
       news = await get(`${jobPath(this.name)}/rounds?after=${this.last}`);
       this.drawEvents(this.take(news));
@@ -428,14 +495,13 @@ class JobView {
     part(this.view, "rest").hidden = job?.state === "shard" ||
       ((!job || (job.internal && !job.elastic)) && this.rounds.length === 0);
     if (job)
-      await this.drawJob(job);
+      await this.drawJob();
     else
-      this.drawState("", problems.length > 0 ? "its server may be one that does not answer"
-        : "there is no such job on the server");
+      this.drawAbsence();
     this.metrics = job?.metrics;
     this.drawn = `${this.rounds.at(-1)?.id} ${this.metrics?.step}`;
     if (this.drawn !== before && this.rounds.length > 0)
-      this.drawCharts(this.rounds.at(-1));
+      this.drawCharts();
     const seconds = roundSeconds(this.rounds.slice(-20));
     const isRunning = job && stateOf(job) === "running" && seconds > 0;
     setText(part(this.view, "seconds"), seconds >= 0 ? timeText(seconds) : "–");
@@ -448,6 +514,8 @@ class JobView {
     this.number = Math.min(this.number, ...news.rounds.map((round) => round.number));
     const isMain = (entry) => entry.number <= this.number;
     this.rounds = this.rounds.filter(isMain);
+    if (this.job?.spread)
+      this.joinNorms(news.rounds, this.job.spread.shares.length);
     const events = news.events
       .filter((event) => event.event !== "workers missing" || isMain(event))
       .map((event) => ({time: event.time, text: `${event.event}: ${event.detail}`}));
@@ -466,6 +534,17 @@ class JobView {
     return events.sort((a, b) => a.time - b.time);
   }
 
+  /* Gives each worker the norm of its whole gradient. The shares keep different rounds, so the last
+   * norm of a share stands for one that it has not kept. */
+  joinNorms(rounds, nShares) {
+    for (const round of rounds.toSorted((a, b) => a.round - b.round || b.number - a.number))
+      for (const entry of round.workers.filter(({norm}) => norm !== null)) {
+        const norms = this.shareNorms.get(entry.worker) ?? new Map();
+        this.shareNorms.set(entry.worker, norms.set(round.number, entry.norm));
+        entry.norm = norms.size >= nShares ? Math.hypot(...norms.values()) : null;
+      }
+  }
+
   /* What `choose` returns for each worker of the round, or null. */
   ofWorkers(round, choose) {
     return this.workers.map((worker) => {
@@ -480,16 +559,36 @@ class JobView {
     setText(part(this.view, "since"), since);
   }
 
-  async drawJob({lacksServer}) {
+  drawAbsence() {
+    this.drawState("", problems.length > 0 ? "its server may be one that does not answer"
+      : "there is no such job on the server");
+    for (const name of ["workers", "tables", "machines", "outlook"])
+      part(this.view, name).hidden = true;
+    setText(part(this.view, "live-count"), "–");
+  }
+
+  async drawJob() {
     const path = jobPath(this.name);
-    const job = {...await get(`${path}?nodes=0`), lacksServer};
-    if (this.part !== job.part)
-      this.nodes = (await get(`${path}?nodes=512`)).spec.nodes;
+    const job = await get(`${path}?nodes=0`);
+    if (job.state === "deleted")
+      return this.drawAbsence();
+    if (this.part !== job.part) {
+      const {spec} = await get(`${path}?nodes=512`);
+      this.givenName = givenNames(spec);
+      this.names = spec.nodes.map((node) => this.givenName(node));
+    }
     this.part = job.part;
     const open = job.rounds.at(-1);
     this.drawState(stateOf(job), ...sentence(job, open.missing_workers));
-    setText(part(this.view, "rounds"), job.elastic ? progressText(job) : countText(open.round));
-    setText(part(this.view, "rounds-name"), job.elastic ? "step" : "rounds since the start");
+    const [title, figure] = job.elastic ? ["step", progressText(job)]
+      : job.weights_bytes !== undefined ? ["version", countText(job.version)]
+      : ["rounds since the start", countText(open.round)];
+    setText(part(this.view, "rounds-name"), title);
+    setText(part(this.view, "rounds"), figure);
+    const bytes = job.pushed_bytes ?? (job.spread ? undefined : this.rounds.at(-1)?.bytes);
+    setText(part(this.view, "bytes"), bytes === undefined ? "–" : bytesText(bytes));
+    setText(part(this.view, "lr"), lrText(job));
+    part(this.view, "lr").parentNode.hidden = job.lr === undefined;
     part(this.view, "outlook").hidden = !job.advice;
     for (const e of this.view.querySelectorAll("[data-plain]"))
       e.hidden = Boolean(job.elastic);
@@ -497,8 +596,16 @@ class JobView {
       e.hidden = !job.elastic;
     if (job.elastic)
       this.drawTraining(job);
-    else
-      this.drawWorkers(job, open);
+    this.drawWorkers(job, job.elastic ? [] : job.workers ?? [], open);
+    this.drawTables(job.tables ?? []);
+  }
+
+  drawTables(tables) {
+    const section = part(this.view, "tables");
+    section.hidden = tables.length === 0;
+    section.querySelector("tbody").replaceChildren(...tables.map((table) => tableRow(
+      [this.givenName(table), countText(table.rows), countText(table.capacity),
+       table.capacity ? `${Math.floor(100 * table.rows / table.capacity)}%` : "–"])));
   }
 
   drawTraining(job) {
@@ -520,16 +627,11 @@ class JobView {
       : `Step ${countText(job.step)} lacks ${open} of ${job.microbatches} micro-batches.`);
     part(this.view, "live").parentNode.hidden = job.workers.length === 0;
     part(this.view, "no-live").hidden = job.workers.length > 0;
-    part(this.view, "live").replaceChildren(...job.workers.map((worker) => {
-      const [name, ...cells] = liveWorkerCells(worker);
-      const className = worker.unresponsive ? "alarm" : worker.slowdown ? "slow" : "";
-      return element("tr", {className}, element("th", {scope: "row"}, name),
-                     ...cells.map((text) => element("td", {}, text)));
-    }));
+    part(this.view, "live").replaceChildren(...job.workers.map((worker) => tableRow(
+      liveWorkerCells(worker), worker.unresponsive ? "alarm" : worker.slowdown ? "slow" : "")));
   }
 
-  drawCharts(last) {
-    setText(part(this.view, "bytes"), bytesText(last.bytes));
+  drawCharts() {
     this.drawMetrics();
     this.drawScalars();
     this.drawHealth();
@@ -608,45 +710,50 @@ class JobView {
         rounds.map((round) => timeRow(round, this.ofWorkers(round, ({norm}) => norm || null))));
   }
 
-  /* The parameters with the largest sums. */
+  /* The tensors with the largest sums. A share can have several slices of one. */
   drawNodes(rounds) {
+    const normOf = (round, ids) => Math.hypot(...ids.map((id) => round.norms[id]));
     const last = rounds.at(-1);
-    if (!this.largest)
-      this.largest = last.norms.map((norm, id) => ({norm, id})).filter((node) => node.norm > 0)
-        .sort((a, b) => b.norm - a.norm).slice(0, PALETTE.length);
-    if (this.largest.length === 0) {
-      this.largest = null; // all are 0 so far
-      return;
+    if (!this.largest?.length) { // all may have been 0 so far
+      const tensors = Map.groupBy(last.norms.keys(), (id) => this.names[id] ?? `node ${id}`);
+      this.largest = [...tensors].map(([name, ids]) => ({name, ids, norm: normOf(last, ids)}))
+        .filter(({norm}) => norm > 0).sort((a, b) => b.norm - a.norm).slice(0, PALETTE.length);
     }
-    this.chart("health", "Norm of the summed gradient", LOGARITHMIC).update(
-      this.largest.map((node, i) => ({
-        name: nodeText(this.nodes[node.id]?.name || `node ${node.id}`),
-        color: PALETTE[i], width: 1.5})),
-      rounds.map((round) => timeRow(round, this.largest.map(({id}) => round.norms[id] || null))));
+    if (this.largest.length === 0)
+      return;
+    const where = this.job?.spread?.servers > 1 ? ` in share ${last.number}` : "";
+    this.chart("health", `Norm of the summed gradient${where}`, LOGARITHMIC).update(
+      this.largest.map(({name}, i) => ({name, color: PALETTE[i], width: 1.5})),
+      rounds.map((round) => timeRow(round, this.largest.map(({ids}) => normOf(round, ids) || null))));
   }
 
-  drawWorkers(job, open) {
-    const body = this.view.querySelector(".workers tbody");
-    const known = [...open.final_workers, ...open.missing_workers].slice(0, WORKERS_MAX);
-    const workers = ascending([...this.workers, ...known]).slice(0, WORKERS_MAX);
+  /* Only the lanes come from the history. With a quorum of 1, a round has one worker, and no lane. */
+  drawWorkers(job, workers, round) {
+    const section = part(this.view, "workers"), body = section.querySelector("tbody");
+    const hasLanes = job.spec.quorum > 1 || job.spec.world_size === 1;
+    section.hidden = workers.length === 0;
+    section.classList.toggle("without-lanes", !hasLanes);
+    section.classList.toggle("without-ages", job.weights_bytes === undefined);
     while (body.rows.length > workers.length)
       body.lastChild.remove();
     while (body.rows.length < workers.length)
       body.append(element("tr", {}, element("th", {scope: "row"}),
-                          element("td", {}, element("canvas", {role: "img"})), element("td")));
-    const rounds = this.rounds.slice(-LANE_ROUNDS);
-    const typical = rounds.map(usualArrival);
-    const missing = new Set(open.missing_workers), final = new Set(open.final_workers);
+                          element("td", {className: "lane"}, element("canvas", {role: "img"})),
+                          element("td", {className: "number"}),
+                          element("td", {className: "number age"}), element("td")));
+    const rounds = this.rounds.slice(-LANE_ROUNDS), typical = rounds.map(usualArrival);
+    const open = {missing: new Set(round.missing_workers), final: new Set(round.final_workers)};
     workers.forEach((worker, i) => {
-      const cells = body.rows[i].cells;
-      const waits = job.state === "waiting" && missing.has(worker);
-      const alarm = waits ? "missing" : job.lost_workers?.includes(worker) ? "lost" : "";
-      const isKnown = !(job.spec.quorum < job.spec.world_size) || this.workers.includes(worker);
-      const works = job.state === "running" && isKnown ? "computes" : "";
-      setText(cells[0], String(worker));
-      drawLane(cells[1].firstChild, rounds, typical, worker);
-      setText(cells[2], alarm || (final.has(worker) ? "has pushed" : works));
-      cells[2].className = alarm ? "alarm" : "quiet";
+      const [name, lane, rate, age, state] = body.rows[i].cells;
+      const isAwaited = job.state === "waiting" && open.missing.has(worker.worker);
+      setText(name, String(worker.worker));
+      name.title = worker.host ?? "";
+      if (hasLanes)
+        drawLane(lane.firstChild, rounds, typical, worker.worker);
+      setText(rate, numberText(worker.pushes_per_s && +worker.pushes_per_s.toPrecision(2)));
+      setText(age, countText(worker.versions_behind));
+      setText(state, workerText(worker, job, open));
+      state.className = isAwaited || worker.state === "lost" ? "alarm" : "quiet";
     });
   }
 
@@ -741,7 +848,8 @@ function drawLane(canvas, all, typicals, worker) {
 /* -- All jobs -- */
 
 const GROUPS = [
-  ["Need attention", (job) => !["running", "idle", "finished", "shard"].includes(stateOf(job))],
+  ["Need attention", (job) => shortagesOf(job).length > 0 ||
+    !["running", "idle", "finished", "shard"].includes(stateOf(job))],
   ["Running", (job) => job.state === "running"],
   ["Not begun", (job) => job.state === "idle"],
   ["Coordinated by another server", (job) => job.state === "shard"],
@@ -792,9 +900,12 @@ class JobsView {
   draw() {
     const {jobs, address, only} = this.answer, word = this.filter.value.trim().toLowerCase();
     const groups = GROUPS.map(() => []), names = new Set(jobs.map((job) => job.name));
-    for (const job of jobs.sort((a, b) => a.name.localeCompare(b.name, "en", {numeric: true})))
-      if (`${job.name} ${job.state}`.toLowerCase().includes(word))
-        groups[GROUPS.findIndex(([, has]) => has(job))].push(this.link(job));
+    for (const job of jobs.sort((a, b) => a.name.localeCompare(b.name, "en", {numeric: true}))) {
+      const link = this.link(job), group = GROUPS.findIndex(([, has]) => has(job));
+      const shown = [this.headings[group], ...link.children].map((e) => e.textContent);
+      if ([...shown, stateOf(job)].join(" ").toLowerCase().includes(word))
+        groups[group].push(link);
+    }
     for (const name of this.links.keys())
       if (!names.has(name))
         this.links.delete(name);
@@ -873,10 +984,18 @@ function errorText(error) {
   return `no answer: ${error.message}`;
 }
 
+function nameInAddress() {
+  try {
+    return decodeURIComponent(location.hash.slice(1));
+  } catch {
+    return location.hash.slice(1);
+  }
+}
+
 async function update() {
   const server = document.getElementById("server");
   try {
-    const name = decodeURIComponent(location.hash.slice(1));
+    const name = nameInAddress();
     const answer = await getJobs();
     const job = answer.jobs.find((found) => found.name === name);
     drawMembers();

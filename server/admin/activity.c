@@ -1,5 +1,4 @@
 /* Summarizes the state of a job in one word, for `gradfoldctl status` and the dashboard. */
-#include <stdlib.h>
 #include <sys/param.h>
 
 #include "admin/admin_internal.h"
@@ -7,66 +6,7 @@
 #include "core/record.h"
 #include "core/rounds/seats.h"
 
-enum {
-    TIMEOUT_ROUNDS = 3, /* times the usual duration of a round */
-    WAIT_MS = 2000,     /* shorter waits are normal */
-    SILENCE_MS = 10000  /* a shorter time without progress is normal */
-};
-
 #define ON_OTHER_SERVER "shard" /* another server is the job's coordinator */
-
-static int compare_numbers(const void *a, const void *b)
-{
-    return (*(const uint64_t *)a > *(const uint64_t *)b) -
-           (*(const uint64_t *)a < *(const uint64_t *)b);
-}
-
-void sort_numbers(uint64_t *numbers, size_t n)
-{
-    qsort(numbers, n, sizeof *numbers, compare_numbers);
-}
-
-uint64_t lower_median(uint64_t *numbers, size_t n)
-{
-    sort_numbers(numbers, n);
-    return n > 0 ? numbers[(n - 1) / 2] : 0;
-}
-
-uint64_t usual_exchange_ms(const struct part *part)
-{
-    struct recent_rounds recent = part->recent;
-    return lower_median(recent.exchange_ms, MIN(recent.n, RECENT_ROUNDS));
-}
-
-/* A median, so that an old stall does not hide a new one. 0: no round has closed. */
-static uint64_t usual_ms(const struct part *part)
-{
-    struct recent_rounds recent = part->recent;
-    return lower_median(recent.whole_ms, MIN(recent.n, RECENT_ROUNDS));
-}
-
-/* With a quorum, no round waits for a frozen worker, so only its own pace can tell. */
-bool pusher_is_lost(const struct part *part, const struct pusher *pusher, uint64_t now_ms)
-{
-    const struct seat *seat = seat_of(part, pusher->worker);
-    const uint64_t silence_ms = age_at(now_ms, pusher->heard_ms);
-    if (seat == NULL || seat->part == NULL || seat->state == SEAT_LEFT || part->job->ended_ms != 0)
-        return false;
-    if (seat->peer == NULL)
-        return silence_ms > WAIT_MS;
-    const uint64_t usual = MAX(pusher->gap_ms, usual_ms(part));
-    return part_has_quorum(part) && round_worker_missing(round_open(part), pusher->worker) &&
-           silence_ms > SILENCE_MS + TIMEOUT_ROUNDS * usual;
-}
-
-uint32_t lost_workers(const struct part *part, uint64_t now_ms, bool only_missing)
-{
-    uint32_t n = 0;
-    for (const struct pusher *p = part->pushers; p < part->pushers + part->n_pushers; p++)
-        n += pusher_is_lost(part, p, now_ms) &&
-             (!only_missing || round_worker_missing(round_open(part), p->worker));
-    return n;
-}
 
 /* The recent pause that all connected workers have made, such as a forward pass between the short
  * rounds of two backward passes. A pause of only some is a stall. */
@@ -85,7 +25,7 @@ static uint64_t common_pause_ms(const struct part *part)
 static uint64_t unusual_silence_ms(const struct part *part, uint64_t since_ms, uint64_t now_ms)
 {
     const uint64_t silence_ms = age_at(now_ms, since_ms);
-    const uint64_t usual = MAX(usual_ms(part), common_pause_ms(part));
+    const uint64_t usual = MAX(usual_round_ms(part), common_pause_ms(part));
     return silence_ms > SILENCE_MS + TIMEOUT_ROUNDS * usual ? silence_ms : 0;
 }
 
@@ -110,23 +50,31 @@ static struct activity plain_activity(const struct part *part, uint64_t now_ms)
     const struct round *closed = round_newest_closed(part);
     if (part->job->ended_ms != 0)
         return finished_at(part, part->job->ended_ms);
+    const struct worker_counts workers = workers_count(part, now_ms);
+    const bool awaits_return = part->restored && part->n_pushers == 0;
     if (open->pushes > 0) {
         const uint64_t waited_ms = age_at(now_ms, open->traces->pushed_ms);
         const bool lacks_quorum =
-            lost_workers(part, now_ms, true) > part->rules.world_size - part->rules.quorum;
-        const bool waits = lacks_quorum || waited_ms > WAIT_MS + TIMEOUT_ROUNDS * usual_ms(part);
-        return (struct activity){.state = waits ? "waiting" : "running",
+            workers.lost_and_missing > part->rules.world_size - part->rules.quorum;
+        const bool waits =
+            lacks_quorum || waited_ms > WAIT_MS + TIMEOUT_ROUNDS * usual_round_ms(part);
+        const char *otherwise = awaits_return ? "no workers" : "running";
+        return (struct activity){.state = waits ? "waiting" : otherwise,
                                  .since_ms = open->traces->pushed_ms,
                                  .silent_ms = waits ? waited_ms : 0,
                                  .misses_workers = waits};
     }
     if (closed == NULL || has_only_first_weights(part, closed))
         return (struct activity){.state = "idle", .since_ms = open->opened_ms};
-    const bool are_all_lost =
-        part->n_pushers > 0 && lost_workers(part, now_ms, false) == part->n_pushers;
-    const uint64_t silent_ms = are_all_lost ? age_at(now_ms, closed->closed_ms)
-                                            : unusual_silence_ms(part, closed->closed_ms, now_ms);
-    return (struct activity){.state = silent_ms > 0 ? "no workers" : "running",
+    const uint64_t age_ms = age_at(now_ms, closed->closed_ms);
+    const uint32_t n_lost = workers.of[WORKER_LOST];
+    /* A recent round may be that of a worker that is not watched, or that connects for each push. */
+    const bool are_all_gone =
+        n_lost + workers.of[WORKER_LEFT] == part->n_pushers && age_ms > WAIT_MS;
+    const uint64_t silent_ms =
+        are_all_gone && n_lost > 0 ? age_ms : unusual_silence_ms(part, closed->closed_ms, now_ms);
+    const bool has_workers = !awaits_return && !are_all_gone && silent_ms == 0;
+    return (struct activity){.state = has_workers ? "running" : "no workers",
                              .since_ms = closed->closed_ms,
                              .silent_ms = silent_ms};
 }

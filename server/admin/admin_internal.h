@@ -1,6 +1,6 @@
 /* What the files of this folder share. They call each other in one direction:
  * admin.c → tunnel.c → http.c → route.c → metrics.c, history.c → job_json.c →
- * answer.c, warnings.c → activity.c. */
+ * answer.c, warnings.c, held_json.c, activity.c → worker_states.c. */
 #pragma once
 
 #include <microhttpd.h>
@@ -209,14 +209,50 @@ struct activity {
     bool is_finished;
 };
 
-/* These need the core's mutex. */
+/* Needs the core's mutex. */
 struct activity activity_of(const struct part *part, uint64_t now_ms, bool store_is_full);
 
-/* The worker's connection has ended without a goodbye, or it has fallen silent. */
-bool pusher_is_lost(const struct part *part, const struct pusher *pusher, uint64_t now_ms);
+/* -- held_json.c: both add members to the JSON object of a part with held weights. -- */
 
-/* only_missing: counts only those whose final push the open round lacks. */
-uint32_t lost_workers(const struct part *part, uint64_t now_ms, bool only_missing);
+void held_write_summary(struct text *out, const struct part *part,
+                        const struct admin_numbers *numbers);
+void held_write_tables(struct text *out, const struct part *part);
+
+/* -- worker_states.c. All functions that take a part need the core's mutex. -- */
+
+enum {
+    TIMEOUT_ROUNDS = 3, /* times the usual duration of a round */
+    WAIT_MS = 2000,     /* shorter waits are normal */
+    SILENCE_MS = 10000  /* a shorter time without progress is normal */
+};
+
+enum worker_state {
+    WORKER_ACTIVE,
+    WORKER_IDLE, /* unusually silent but connected, or the job has ended */
+    WORKER_LOST, /* disconnected without a goodbye, or silent while a quorum goes on without it */
+    WORKER_LEFT,
+    WORKER_STATES
+};
+
+enum worker_state worker_state_of(const struct part *part, const struct pusher *pusher,
+                                  uint64_t now_ms);
+
+struct worker_counts {
+    uint32_t of[WORKER_STATES];
+    uint32_t lost_and_missing; /* the open round lacks their final push */
+};
+
+struct worker_counts workers_count(const struct part *part, uint64_t now_ms);
+
+/* These add the members `worker_counts` and `workers` to the JSON object of a part with seats. */
+void workers_write_counts(struct text *out, const struct part *part, uint64_t now_ms);
+void workers_write_states(struct text *out, const struct part *part, uint64_t now_ms);
+
+/* How long the workers usually wait for this server. False: they have not told that lately. */
+bool usual_wait_ms(const struct part *part, uint64_t now_ms, uint64_t *wait_ms);
+
+/* A median, so that an old stall does not hide a new one. 0: no round has closed. */
+uint64_t usual_round_ms(const struct part *part);
 
 /* The usual time from the first offer of a round to its sums. */
 uint64_t usual_exchange_ms(const struct part *part);

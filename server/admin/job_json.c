@@ -13,6 +13,7 @@
  *
  * The core keeps running between two pieces. Each round shows the state at the time of its piece.
  * Rounds that were retired meanwhile are missing. */
+#include <inttypes.h>
 #include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -21,7 +22,6 @@
 
 #include "admin/admin_internal.h"
 #include "core/requests/kv.h"
-#include "core/rounds/damage.h"
 #include "core/rounds/id_tables.h"
 #include "core/rounds/weights.h"
 
@@ -36,29 +36,6 @@ static void write_notice(struct text *out, const struct job *job)
     const struct key_value *notice = part != NULL ? kv_find(part, "notice") : NULL;
     if (notice != NULL)
         text_string(out, "notice", notice->data);
-}
-
-static void write_weights(struct text *out, const struct part *part)
-{
-    struct error damage;
-    text_number(out, "weights_bytes", part->grads_bytes + id_tables_count(part).weights_bytes);
-    text_key(out, "optimizers");
-    text_add(out, "[");
-    for (unsigned kinds = part->optimizer_kinds; kinds != 0; kinds &= kinds - 1)
-        text_format(out, "\"%s\"%s", optimizer_name((enum optimizer_kind)__builtin_ctz(kinds)),
-                    (kinds & (kinds - 1)) != 0 ? "," : "");
-    text_add(out, "]");
-    if (part->n_id_tables > 0) {
-        const struct rows_in_use rows = id_tables_count(part);
-        text_number(out, "stored_rows", rows.stored);
-        text_number(out, "capacity", rows.capacity);
-    }
-    if (part->weights != NULL)
-        text_number(out, "version", weights_version(part));
-    if (damage_check(part, &damage) != CODE_OK)
-        text_string(out, "damage", damage.message);
-    if (part->overflowed != NULL)
-        text_number(out, "overflowed_node", (uint64_t)(part->overflowed - part->tape.nodes));
 }
 
 static void write_workers(struct text *out, const char *key, const struct round *round,
@@ -86,7 +63,7 @@ static void write_held_share(struct text *out, const struct part *part)
 }
 
 /* The first nodes of a share of sums describe the model, and those with `expected` have sums. */
-static void write_spread(struct text *out, const struct part *part)
+static void write_spread(struct text *out, const struct part *part, uint64_t now_ms)
 {
     const struct round *open = part->deleted ? NULL : round_open(part);
     uint64_t bytes = 0;
@@ -100,7 +77,11 @@ static void write_spread(struct text *out, const struct part *part)
         write_held_share(out, part);
     text_format(out, ",\"slowest\":{\"share\":%u", part->number);
     text_number(out, "exchange_ms", usual_exchange_ms(part));
-    text_add(out, "}");
+    uint64_t wait_ms;
+    if (open != NULL && usual_wait_ms(part, now_ms, &wait_ms))
+        text_format(out, ",\"wait_ms\":%" PRIu64 "},\"waits_ms\":[%" PRIu64 "]", wait_ms, wait_ms);
+    else
+        text_add(out, "},\"waits_ms\":[]");
     if (open != NULL) {
         text_number(out, "round", open->number);
         text_bool(out, "has_pushes", open->pushes > 0);
@@ -133,8 +114,9 @@ static void write_waiting_parts(struct text *out, const struct job *job)
 
 /* Writes the fields that the list of jobs and the description of one job share. */
 static void write_part(struct text *out, const struct core *core, const struct part *part,
-                       const struct activity *activity, uint64_t now_ms)
+                       const struct activity *activity, const struct admin_numbers *numbers)
 {
+    const uint64_t now_ms = numbers->now_ms;
     text_add(out, "{\"name\":");
     text_json(out, part->job->name);
     text_string(out, "part", part->name);
@@ -149,14 +131,16 @@ static void write_part(struct text *out, const struct core *core, const struct p
         write_notice(out, part->job);
         warnings_write(out, part, now_ms);
     }
+    if (!part->deleted && part->seats != NULL)
+        workers_write_counts(out, part, now_ms);
     if (activity->reason != NULL)
         text_string(out, "reason", activity->reason);
     if (part_shows_elastic_job(part))
         elastic_write_summary(out, part, now_ms);
     if (part->rules.holds_weights)
-        write_weights(out, part);
+        held_write_summary(out, part, numbers);
     if (part_is_share(part))
-        write_spread(out, part);
+        write_spread(out, part, now_ms);
     if (!part->deleted && part->job->ended_ms == 0 && part == job_main_part(part->job))
         write_waiting_parts(out, part->job);
     if (!part->restored)
@@ -166,11 +150,12 @@ static void write_part(struct text *out, const struct core *core, const struct p
 }
 
 static void write_summary(struct text *out, const struct core *core, const struct part *part,
-                          uint64_t now_ms, bool store_is_full)
+                          const struct admin_numbers *numbers)
 {
-    const struct activity activity = activity_of(part, now_ms, store_is_full);
+    const uint64_t now_ms = numbers->now_ms;
+    const struct activity activity = activity_of(part, now_ms, numbers->state_full != 0);
     const struct round *open = round_open(part);
-    write_part(out, core, part, &activity, now_ms);
+    write_part(out, core, part, &activity, numbers);
     text_number(out, "nodes", part->tape.size);
     text_number(out, "world_size", part->rules.world_size);
     text_number(out, "open_round", open->number);
@@ -267,8 +252,7 @@ static void write_missing(struct text *out, const struct part *part, uint64_t no
 struct job_stream {
     struct long_answer answer;
     const struct admin *admin;
-    uint64_t now_ms; /* when the request came */
-    bool store_is_full;
+    struct admin_numbers numbers;       /* from when the request came */
     void (*next)(struct job_stream *s); /* writes the next piece */
 
     /* The list of jobs */
@@ -314,12 +298,14 @@ static void stream_rounds(struct job_stream *s)
         if (s->part->deleted || round->number < s->next_round || is_extra_round(s->part, round))
             continue;
         text_add(&s->answer.text, s->next_round > 0 ? ",\n" : "\n");
-        write_round(&s->answer.text, round, s->now_ms);
+        write_round(&s->answer.text, round, s->numbers.now_ms);
         s->next_round = round->number + 1;
         return;
     }
     text_add(&s->answer.text, "],\n\"spec\":");
     write_spec(&s->answer.text, s->part);
+    if (s->nodes_max > 0 && s->part->given_names != NULL)
+        text_string(&s->answer.text, "given_names", s->part->given_names);
     text_add(&s->answer.text, s->nodes_max > 0 ? ",\"nodes\":[" : "}}\n");
     s->next = stream_nodes;
     s->answer.complete = s->nodes_max == 0;
@@ -337,8 +323,7 @@ static void stream_list(struct job_stream *s)
             if (part != main && !s->parts)
                 continue;
             text_add(&s->answer.text, s->separator);
-            write_summary(&s->answer.text, s->admin->config.core, part, s->now_ms,
-                          s->store_is_full);
+            write_summary(&s->answer.text, s->admin->config.core, part, &s->numbers);
             s->separator = ",\n";
         }
     }
@@ -348,15 +333,28 @@ static void stream_list(struct job_stream *s)
     s->answer.complete = true;
 }
 
+static void write_details(struct text *out, const struct part *part, uint64_t now_ms)
+{
+    const struct round *closed = round_newest_closed(part);
+    if (closed != NULL && closed->traces->has_offers)
+        text_number(out, "pushed_bytes", closed->bytes);
+    write_missing(out, part, now_ms);
+    if (part->seats != NULL)
+        workers_write_states(out, part, now_ms);
+    if (part->rules.holds_weights)
+        held_write_tables(out, part);
+}
+
 static void stream_job(struct job_stream *s)
 {
-    const struct activity activity = activity_of(s->part, s->now_ms, s->store_is_full);
-    write_part(&s->answer.text, s->admin->config.core, s->part, &activity, s->now_ms);
+    const uint64_t now_ms = s->numbers.now_ms;
+    const struct activity activity = activity_of(s->part, now_ms, s->numbers.state_full != 0);
+    write_part(&s->answer.text, s->admin->config.core, s->part, &activity, &s->numbers);
     text_number(&s->answer.text, "gradient_bytes", s->part->grads_bytes);
     if (!s->part->deleted)
-        write_missing(&s->answer.text, s->part, s->now_ms);
+        write_details(&s->answer.text, s->part, now_ms);
     if (part_shows_elastic_job(s->part))
-        elastic_write_details(&s->answer.text, s->part, s->now_ms);
+        elastic_write_details(&s->answer.text, s->part, now_ms);
     text_add(&s->answer.text, ",\"rounds\":[");
     s->next = stream_rounds;
 }
@@ -388,8 +386,7 @@ static struct job_stream *stream_new(const struct admin *admin)
     if (s != NULL)
         *s = (struct job_stream){.answer = {.write = stream_write, .free = stream_free},
                                  .admin = admin,
-                                 .now_ms = numbers.now_ms,
-                                 .store_is_full = numbers.state_full != 0};
+                                 .numbers = numbers};
     return s;
 }
 

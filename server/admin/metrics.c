@@ -192,7 +192,10 @@ enum job_metric {
     JOB_MEMORY,
     JOB_STORED_ROWS,
     JOB_FULLEST_TABLE,
+    JOB_ACTIVE_WORKERS,
+    JOB_LEFT_WORKERS,
     JOB_SILENT_WORKERS,
+    JOB_EXPORT_AGE,
     JOB_NON_FINITE,
     JOB_STEP,
     JOB_PLANNED_STEPS,
@@ -247,6 +250,13 @@ static const struct {
          "Rows in use in the fullest of these tables, as a share of its capacity."},
     [JOB_OPTIMIZERS] = {"gradfoldd_job_optimizer", "gauge",
                         "1 for each optimizer that a node of the job's held weights has."},
+    [JOB_ACTIVE_WORKERS] = {"gradfoldd_job_workers_active", "gauge",
+                            "Workers that push at their usual pace, unless the job is elastic."},
+    [JOB_LEFT_WORKERS] = {"gradfoldd_job_workers_left", "gauge",
+                          "Workers that have ended normally, unless the job is elastic."},
+    [JOB_EXPORT_AGE] =
+        {"gradfoldd_job_export_age_seconds", "gauge",
+         "Age of the last export of the job's held weights since the server started."},
     [JOB_SILENT_WORKERS] =
         {"gradfoldd_job_workers_lost", "gauge",
          "Workers that have vanished or fallen silent, unless the job is elastic."},
@@ -404,8 +414,13 @@ static void read_figures(const struct core *core, const struct job *job,
     memcpy(figures->name, job->name, sizeof job->name);
     if (!is_elastic) {
         set_figure(figures, JOB_WORKERS, open->part->rules.world_size);
-        set_figure(figures, JOB_SILENT_WORKERS, lost_workers(open->part, now_ms, false));
+        const struct worker_counts workers = workers_count(open->part, now_ms);
+        set_figure(figures, JOB_ACTIVE_WORKERS, workers.of[WORKER_ACTIVE]);
+        set_figure(figures, JOB_LEFT_WORKERS, workers.of[WORKER_LEFT]);
+        set_figure(figures, JOB_SILENT_WORKERS, workers.of[WORKER_LOST]);
     }
+    if (open->part->last_export_ms != 0)
+        set_figure(figures, JOB_EXPORT_AGE, age_at(now_ms, open->part->last_export_ms) / 1000);
     set_figure(figures, JOB_NON_FINITE, job->notes.non_finite.count);
     set_figure(figures, JOB_OPEN_ROUND, open->number);
     set_figure(figures, JOB_FINAL_WORKERS, is_elastic ? 0 : open->n_final);

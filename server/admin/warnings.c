@@ -26,7 +26,7 @@ static void find_lost_workers(struct lost_workers *lost, const struct part *part
 {
     lost->n = 0;
     for (const struct pusher *p = part->pushers; p < part->pushers + part->n_pushers; p++)
-        if (pusher_is_lost(part, p, now_ms))
+        if (worker_state_of(part, p, now_ms) == WORKER_LOST)
             lost->numbers[lost->n++] = p->worker;
     sort_numbers(lost->numbers, lost->n);
 }

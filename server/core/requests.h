@@ -180,6 +180,10 @@ struct push_offer {
     const uint32_t *lr_nodes; /* these nodes have the rates in `lrs` */
     const double *lrs;
     size_t n_lrs;
+    /* For monitoring, and neither stored nor compared: see the message Push. */
+    bool has_pulled_version, has_wait;
+    uint64_t pulled_version;
+    uint32_t waited_ms;
     bool has_hold;
     uint32_t hold_ms; /* how long the push may wait for the in-place fold */
     bool has_checksum;

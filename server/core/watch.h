@@ -30,6 +30,33 @@ struct pusher {
     char host[LIMIT_HOST + 1]; /* name of the worker's host; "": its client has not told it */
     uint64_t heard_ms;         /* when the worker offered its last push */
     uint64_t gap_ms;           /* the longest of the recent times between its offers */
+    uint64_t pushes;           /* final pushes that have counted */
+    uint64_t pushed_ms;        /* when the last of them has counted */
+    struct push_mark {         /* two earlier values of these fields, from which the rate follows */
+        uint64_t pushes, ms;
+    } older, newer;
+    bool has_versions_behind;
+    uint64_t versions_behind; /* made between the worker's last pull and its last push */
+};
+
+enum {
+    WAIT_PERIODS = 5
+};
+
+/* How long clients say that they have waited for this server, in periods of a second or more. A
+ * period's wait is the mean of its reports, weighted by their length. The plain mean would hide a
+ * server that stalls most of the time, and answers many requests in between. */
+struct reported_waits {
+    uint64_t n;                      /* periods that have ended */
+    uint64_t waits_ms[WAIT_PERIODS]; /* of the last ones, in a ring */
+    uint64_t begun_ms;               /* of the present period; 0: no report has come */
+    double sum_ms, squares;          /* of its reports */
+};
+
+/* The learning rates that one push has for its nodes. */
+struct rate_range {
+    bool exists;
+    double lowest, highest;
 };
 
 enum {

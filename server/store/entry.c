@@ -270,7 +270,7 @@ static void put_part(struct entry_room *room, const struct part_spec *spec)
         put_bytes(room, &rules->first_quorum_round, sizeof rules->first_quorum_round);
 }
 
-/* Ends the entry of a part with weights. It is optional, and a server may ignore it. */
+/* Ends the entry of a part that is not elastic. It is optional, and a server may ignore it. */
 static void put_origin(struct entry_room *room, const struct part_spec *spec)
 {
     if (spec->training == 0 && spec->given_names == NULL)
@@ -742,7 +742,7 @@ static const char *read_part_spec(struct entry_rest *rest, struct arena *scratch
     spec->is_elastic = spec->has_elastic_spec = (part->flags & PART_HAS_ELASTIC_SPEC) != 0;
     if (spec->has_elastic_spec && !get_elastic_spec(rest, &spec->elastic_spec))
         return too_short;
-    const uint64_t *training = spec->rules.holds_weights ? get_bytes(rest, sizeof *training) : NULL;
+    const uint64_t *training = spec->is_elastic ? NULL : get_bytes(rest, sizeof *training);
     if (training != NULL) {
         spec->training = *training;
         spec->given_names = get_name(rest);

@@ -588,7 +588,8 @@ static bool encode_result(struct arena *arena, const struct core *core, const st
         RESULT(to, describe_job, DESCRIBE_JOB, gradfold__v1__describe_job_result__init);
         to->describe_job.job = encode_part(arena, reply->part, reply->now_ms);
         if (to->describe_job.job)
-            to->describe_job.job->spec->given_names = reply->part->given_names;
+            to->describe_job.job->spec->given_names =
+                reply->part->rules.holds_weights ? reply->part->given_names : nullptr;
         return to->describe_job.job;
     case EVENT_LIST_JOBS:
         RESULT(to, list_jobs, LIST_JOBS, gradfold__v1__list_jobs_result__init);

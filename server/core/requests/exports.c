@@ -129,8 +129,25 @@ bool export_yields(struct core *core, struct part *part)
     return part->exporter == nullptr;
 }
 
+/* In a share, the nodes that describe the model have step counts, which no export reads. */
+static bool has_read_model(const struct part *part, const struct pin *pin)
+{
+    if (!part_is_share(part) || pin->bytes > part->version_bytes)
+        return pin->read == pin->bytes;
+    for (uint32_t id = 0; id < least(part->spread.model_nodes, part->tape.size); id++)
+        for (enum array_kind kind = 0; kind < ARRAY_KINDS; kind++) {
+            const struct array array = array_of(part, id, kind);
+            if (array.exists && array.bytes > 0 &&
+                part->held[id].offsets[kind] + array.bytes > pin->read)
+                return false;
+        }
+    return true;
+}
+
 void export_end(struct core *core, struct part *part)
 {
+    if (part->pins[PIN_OF_EXPORT] != nullptr && has_read_model(part, part->pins[PIN_OF_EXPORT]))
+        part->last_export_ms = part->exported_ms;
     pin_unref(core, part->pins[PIN_OF_EXPORT]);
     part->pins[PIN_OF_EXPORT] = nullptr;
     part->exporter = nullptr;

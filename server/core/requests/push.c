@@ -47,6 +47,7 @@
 #include "core/rounds/jobs.h"
 #include "core/rounds/part.h"
 #include "core/rounds/partial_sums.h"
+#include "core/rounds/pushers.h"
 #include "core/rounds/pushes.h"
 #include "core/rounds/rates.h"
 #include "core/rounds/sources.h"
@@ -123,8 +124,11 @@ static enum code make_probe(struct core *core, const struct event *event, struct
                          LIMIT_NODES);
     if (!weights_are_final(core, part)) /* a late push makes no worker */
         job_use(core, event->peer, part->job);
-    if (!offer->is_initial)
-        traces_heard(part, event->peer, offer->worker, event->now_ms);
+    uint32_t pusher = TRACED_WORKERS;
+    if (!offer->is_initial) {
+        traces_note_offer(part, event->now_ms);
+        pusher = pushers_note_offer(part, event->peer, offer, event->now_ms);
+    }
     if (offer->loss_terms != 0)
         traces_note_loss_terms(part, offer);
     event->peer->owes_goodbye |= offer->promises_goodbye;
@@ -137,6 +141,9 @@ static enum code make_probe(struct core *core, const struct event *event, struct
         .earliest_round = offer->has_earliest_round ? offer->earliest_round : UINT64_MAX,
         .client = peer_client(event->peer),
         .worker = offer->worker,
+        .pusher = pusher,
+        .has_pulled_version = offer->has_pulled_version,
+        .pulled_version = offer->pulled_version,
         .sequence = offer->sequence,
         .final = offer->final,
         .kind = offer->is_initial ? PUSH_INITIAL : PUSH_NEW,

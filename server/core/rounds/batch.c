@@ -86,6 +86,21 @@ static void check_lent_tensors(struct batch *batch, const struct fold_item *item
             atomic_store(&batch->is_spoiled, true);
 }
 
+/* A row that a push names twice counts as two rows. */
+static void measure_rows(const struct batch *batch, const struct fold_item *item)
+{
+    const struct round *round = batch->round;
+    if (item->rows == nullptr || item->terms.count > batch->measured_max)
+        return;
+    for (const struct term *t = round->slots[item->node_id].first; t != nullptr; t = t->next) {
+        const uint64_t elements = term_elements(t, &round->part->tape.nodes[item->node_id]);
+        if (t->push->place < TRACED_WORKERS)
+            add_squares(
+                &round->traces->workers[t->push->place].squares,
+                fold_squares(t->dtype, term_tensor(t).data, elements, 0, fold_blocks(elements)));
+    }
+}
+
 static void measure(const struct batch *batch, struct fold_item *item, uint64_t block,
                     uint64_t blocks)
 {
@@ -93,8 +108,12 @@ static void measure(const struct batch *batch, struct fold_item *item, uint64_t 
     const struct terms *terms = &item->terms;
     const uint32_t *places = batch->places + (terms->tensors - batch->tensors);
     const struct node *nodes = &batch->round->part->tape.nodes[item->node_id];
-    if (!batch->measures || nodes[0].auxiliary || nodes[0].rows > 0)
+    if (!batch->measures || nodes[0].auxiliary)
         return;
+    if (nodes[0].rows > 0) {
+        measure_rows(batch, item);
+        return;
+    }
     for (uint32_t k = 0; k < item->n_nodes && item->out != NULL; k++) {
         const unsigned char *sum = (unsigned char *)item->out + (nodes[k].offset - nodes[0].offset);
         add_squares(&item->nodes[k].squares,

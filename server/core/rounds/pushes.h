@@ -77,7 +77,10 @@ struct push {
     bool granted;                /* the push has staging, which is included in part.staged_bytes */
     struct kept_scalar *scalars; /* scalars of the offer, until the push is added; NULL: none */
     uint32_t n_scalars;
-    uint32_t place; /* index of the worker in the round's traces, once the push is added */
+    uint32_t place;  /* index of the worker in the round's traces, once the push is added */
+    uint32_t pusher; /* index of the worker in part.pushers at the offer, if it is there */
+    bool has_pulled_version;
+    uint64_t pulled_version;
     uint32_t n_terms;
     uint32_t unfolded; /* terms that still need the body */
     struct term terms[];

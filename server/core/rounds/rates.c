@@ -75,10 +75,17 @@ bool rates_copy(struct push *push, const struct push_offer *offer)
 
 void rates_count(struct round *round, const struct push *push)
 {
-    for (uint32_t i = 0; i < push->n_terms && part_has_optimizers(round->part); i++) {
+    struct part *part = round->part;
+    struct rate_range range = {.lowest = RATE_MAX};
+    for (uint32_t i = 0; i < push->n_terms && part_has_optimizers(part); i++) {
         const uint32_t node = push->terms[i].node;
-        rate_sum_add(&round->changes[node].rates,
-                     push->rates != nullptr ? push->rates[i]
-                                            : round->part->held[node].optimizer.numbers[NUMBER_LR]);
+        const struct optimizer *optimizer = &part->held[node].optimizer;
+        const double rate = push->rates != nullptr ? push->rates[i] : optimizer->numbers[NUMBER_LR];
+        rate_sum_add(&round->changes[node].rates, rate);
+        if (optimizer_takes_gradients(optimizer->kind))
+            range = (struct rate_range){true, rate < range.lowest ? rate : range.lowest,
+                                        rate > range.highest ? rate : range.highest};
     }
+    if (range.exists)
+        part->last_rates = range;
 }

@@ -127,8 +127,9 @@ bool scalars_copy(struct push *push, const struct push_offer *offer)
 
 /* -- Pushes -- */
 
-static void decide_on_norms(struct traces *traces, struct part *part, uint64_t now_ms)
+void traces_note_offer(struct part *part, uint64_t now_ms)
 {
+    struct traces *traces = round_open(part)->traces;
     if (traces->has_offers)
         return;
     traces->has_offers = true;
@@ -136,37 +137,6 @@ static void decide_on_norms(struct traces *traces, struct part *part, uint64_t n
     traces->skips_norms = now_ms < part->next_norms_ms;
     if (!traces->skips_norms)
         part->next_norms_ms = now_ms + NORMS_MS;
-}
-
-/* The gap fades with time and not with offers, because a step may have many pushes. Without a
- * quorum, a wait for other workers is no gap, and the gap of a forward pass must outlast the many
- * rounds of the backward pass. */
-static uint64_t longest_gap_ms(const struct part *part, const struct pusher *pusher,
-                               uint64_t now_ms)
-{
-    const uint64_t gap_ms = left_of(now_ms, pusher->heard_ms);
-    if (part_has_quorum(part))
-        return most(gap_ms, left_of(pusher->gap_ms, 4 * gap_ms));
-    const uint64_t faded_ms = left_of(now_ms / 4, pusher->heard_ms / 4);
-    return most(least(gap_ms, left_of(now_ms, round_open(part)->opened_ms)),
-                left_of(pusher->gap_ms, faded_ms));
-}
-
-void traces_heard(struct part *part, const struct peer *peer, uint32_t worker, uint64_t now_ms)
-{
-    decide_on_norms(round_open(part)->traces, part, now_ms);
-    uint32_t i = worker; /* the worker's index if all workers come in their order */
-    if (i >= part->n_pushers || part->pushers[i].worker != worker)
-        for (i = 0; i < part->n_pushers && part->pushers[i].worker != worker;)
-            i++;
-    if (i == part_traced_workers(part))
-        return;
-    if (i == part->n_pushers)
-        part->pushers[part->n_pushers++].heard_ms = part->created_ms;
-    part->pushers[i].gap_ms = longest_gap_ms(part, &part->pushers[i], now_ms);
-    part->pushers[i].worker = worker;
-    part->pushers[i].heard_ms = now_ms;
-    memcpy(part->pushers[i].host, peer->host, sizeof peer->host);
 }
 
 void traces_note_loss_terms(const struct part *part, const struct push_offer *offer)

@@ -16,8 +16,8 @@ MUST_USE bool traces_widen(struct traces **traces, const struct part *larger);
 /* Returns the place of the worker in traces.workers, or TRACED_WORKERS if it has none. */
 uint32_t traces_place(struct traces *traces, const struct part *part, uint32_t worker);
 
-/* The peer has offered a push as this worker: updates part.pushers. */
-void traces_heard(struct part *part, const struct peer *peer, uint32_t worker, uint64_t now_ms);
+/* The first offer of a round decides whether it gets norms. */
+void traces_note_offer(struct part *part, uint64_t now_ms);
 
 /* An elastic worker has offered a push that tells how many terms the step's loss has at most. */
 void traces_note_loss_terms(const struct part *part, const struct push_offer *offer);

@@ -299,22 +299,6 @@ class Health(Case):
             self.assertEqual(self.json("status", name)["jobs"][0]["name"], name)
             client.delete_job(name)
 
-    def test_a_spread_job_names_its_slowest_server(self):
-        with Server() as other:
-            slow = "{}:{}".format(*other.address)
-            pool = f"{self.address()},{slow}"
-            with gradfold.connect(pool) as client:
-                client.create_job(self.job, LIKE, 2, spread=True)
-                client.push_async(self.job, 0, 0, 0, ONES, final=True).wait()
-                with other.paused():
-                    late = client.push_async(self.job, 0, 1, 0, ONES, final=True)
-                    wait_until(lambda: self.summary()["spread"]["round"] == 1, "the fast share")
-                    time.sleep(1)
-                late.wait()
-                client.pull(self.job, 0)
-                said = self.output("status", self.job, GRADFOLD_SERVER=pool)
-        self.assertIn(f"the slowest server is {slow}", said)
-
     def test_a_browser_gets_a_refusal_as_text(self):
         url = "http://{}:{}/v1/jobs/none".format(*self.server.admin)
         with pytest.raises(urllib.request.HTTPError) as refusal:

@@ -120,13 +120,73 @@ def test_asynchronous_sgd_is_healthy_until_a_worker_is_killed(page, client):
             killed.call("push", job="job", round=number, worker=3, sequence=number, final=True)
         else:
             client.push("job", number, number % 4, number, ONES, final=True)
-    page.open("job", "holds version 12")
-    assert all("0 late and 0 missing" in lane for lane in page.all("tbody canvas", "ariaLabel"))
+    page.open("job", "computes")
+    assert re.match(r"version\s+12\s", page.text(".figures"))
+    assert "missing" not in page.text()
     assert page.text(".events") == ""
     killed.close()
     page.until("lost", "tbody tr:nth-child(4)")
     assert page.text("tbody").count("lost") == 1
     page.open("", "version 12")
+    client.create_job("other", LIKE, 1)
+    page.until("other")
+    page.run("document.querySelector('input').focus()")
+    page.browser.type("lost")
+    assert page.all(".jobs strong") == ["job"]
+
+
+def worker_rows(page):
+    return [row.split("\t") for row in page.all(".workers tbody tr")]
+
+
+def test_each_worker_of_an_asynchronous_job_has_its_state_rate_and_age(page, client):
+    client.create_job("job", LIKE, 1000, quorum=1, initial=LIKE, optimizer=gradfold.optim.SGD(0.5))
+    with gradfold.connect(page.address) as leaving:
+        leaving.describe("job")
+        leaving.pull("job")
+        client.push("job", None, 3, None, ONES, final=True)
+        leaving.push("job", None, 700, None, ONES, final=True)
+    page.open("job", "has left")
+    client.push_pull("job", None, 3, None, ONES)
+    client.push_pull("job", None, 3, None, ONES, lr=0.25)
+    page.until("0.25", ".figures")
+    [worker, rate, age, state], left = worker_rows(page)
+    assert (worker, age, state) == ("3", "0", "computes") and float(rate) > 0
+    assert left == ["700", "–", "1", "has left"]
+    client.delete_job("job")
+    page.until("there is no such job")
+    assert "computes" not in page.text()
+
+
+def test_a_restarted_server_has_no_workers_yet(browser, tmp_path):
+    with Server("--state-dir", str(tmp_path / "state")) as server:
+        page = Page(browser, server)
+        with gradfold.connect(page.address) as client:
+            run_rounds(client, "job", [{}], {"dense/kernel:0": ONES["w"]})
+        server.stop()
+    with Server("--state-dir", str(tmp_path / "state")) as server:
+        page = Page(browser, server)
+        page.open("", "no workers yet")
+        page.open("job", "not seen since the restart")
+        page.until("dense/kernel:0", "[data-is=health]")
+        browser.open("about:blank")
+
+
+def test_a_nearly_full_table_needs_attention(page, client):
+    nodes = [gradfold.Node("users", (None, 2), rows=100, capacity=100)]
+    client.create_job("job", nodes, 1, initial={})
+    rows = gradfold.Rows(np.arange(91), np.ones((91, 2), np.float32))
+    client.push("job", 1, 0, 0, {"users": rows}, final=True)
+    page.open("", "the table 'users' is at least 90% full")
+    assert page.all(".jobs h2") == ["Need attention"]
+    page.open("job", "no export yet")
+    page.until("users\t91\t100\t91%", ".tables")
+
+
+@pytest.mark.parametrize("name", ["%", "a b", "%25"])
+def test_a_wrong_address_is_no_failure_of_the_server(page, name):
+    page.open(name, "no job can have this name")
+    assert page.text("#server") == "live"
 
 
 def test_a_long_curve_is_thinned_evenly_and_keeps_its_beginning(page, client):
@@ -209,16 +269,14 @@ def test_an_elastic_jobs_metrics_are_charts_that_can_be_read(page, client):
     pointed = page.text(".chart:nth-child(2) p")
     step, value = re.fullmatch(r"step (\d+)\s*mean (\S+)", pointed).groups()
     assert float(value) == pytest.approx(2e-4 - int(step) * 1e-6)
-    page.run("view.drawCharts(view.rounds.at(-1))")
+    page.run("view.drawCharts()")
     assert page.text(".chart:nth-child(2) p") == pointed
 
 
 def test_the_lines_of_an_empty_page_create_a_job(page):
     page.open("", f"Workers connect to {page.address}")
-    names = {}
-    exec(page.text("pre"), names)
-    page.until("first", ".jobs")
-    names["client"].close()
+    exec(page.text("pre"), {})
+    page.until("first\nfinished", ".jobs")
 
 
 @contextlib.contextmanager
@@ -256,18 +314,26 @@ def test_a_curve_has_the_steps_of_all_coordinators(page, client):
 
 
 def test_a_spread_job_is_one_job(page):
-    with Server() as other:
+    with Server("--state-dir", "off") as other:
         pool = "{},{}:{}".format(page.address, *other.address)
         with gradfold.connect(pool) as client, dashboard_of(pool) as url:
-            client.create_job("wide", LIKE, 2, spread=True)
-            client.push("wide", 0, 0, 0, ONES, final=True)
-            time.sleep(0.1)
-            client.push("wide", 0, 1, 0, ONES, final=True)
+            whole = {"dense/kernel:0": np.ones(4 * 2048, np.float32)}
+            client.create_job("wide", whole, 1, spread=True)
+            client.push_pull("wide", 0, 0, 0, whole)
             page.browser.open(url.removesuffix("/"))
-            page.until("spread over 2 servers, the slowest is 127.0.0.1:")
-            assert len(page.all(".jobs a")) == 1
-            other.stop()
-            page.until("waits for a server that does not answer")
+            page.until("spread over 2 servers")
+            assert len(page.all(".jobs a")) == 1 and "slowest" not in page.text()
+            page.run("location.hash = 'wide'")
+            page.until("dense/kernel:0 64", "[data-is=health]")
+            assert re.fullmatch(r"32.\d KiB", page.text("[data-is=bytes]"))
+            norm = page.run("return view.rounds[0].workers[0].norm")
+            assert norm == pytest.approx(np.linalg.norm(whole["dense/kernel:0"]), rel=1e-3)
+            address = "{}:{}".format(*other.address)
+            other.kill()
+            page.until(f"waits for a server: {address} does not answer", ".state")
+            other.restart()
+            page.until(f"waits for a server: {address} has no share of the job", ".state")
+            assert "missing" not in page.text() and "lost" not in page.text()
 
 
 def test_a_token_is_the_password_over_https(page):

@@ -208,7 +208,7 @@ class RestoredHistory(unittest.TestCase):
                 after = json.loads(server.http(f"/v1/jobs/{job}/rounds"))
                 state = json.loads(server.http(f"/v1/jobs/{job}"))
         self.assertEqual(len(before), 2)
-        self.assertEqual(state["state"], "running")
+        self.assertEqual(state["state"], "no workers")
         self.assertLess(state["state_ms"], 20000)
         self.assertEqual(after["rounds"], before)
         self.assertEqual([event["event"] for event in after["events"]], ["server restarted"])

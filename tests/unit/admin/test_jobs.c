@@ -247,6 +247,68 @@ static void a_silent_job_has_no_workers(void **state)
     expect_state(f, "no workers");
 }
 
+static void create_asynchronous(struct fixture *f)
+{
+    const struct node_spec w = {
+        .name = "w", .dtype = DTYPE_F32, .shape = two_by_three, .ndim = 2, .requires_grad = true};
+    struct part_spec spec = spec_of("digits", &w, 1);
+    spec.rules.world_size = 1000;
+    spec.rules.quorum = 1;
+    spec.rules.grace_ms = 0;
+    create(f, &spec);
+}
+
+static void each_worker_has_its_own_rate_until_it_freezes(void **state)
+{
+    struct fixture *f = *state;
+    uint64_t round = 0;
+    create_asynchronous(f);
+    for (uint32_t ms = 0; ms < 20000; ms += 5) {
+        /* Workers 0 and 1 push every 10 ms, and 2 and 3 every second. Worker 3 stops after 4 s. */
+        push(f, ms / 5 % 2, round++, true);
+        rig_advance(&f->rig, 2);
+        if (ms % 1000 == 0 || (ms % 1000 == 500 && ms < 4000))
+            push(f, ms % 1000 == 0 ? 2 : 3, round++, true);
+        rig_advance(&f->rig, 3);
+        rig_forget(&f->rig);
+    }
+    json_t *json = fixture_json(f, "/v1/jobs/digits?nodes=0");
+    json_t *workers = json_object_get(json, "workers");
+    assert_int_equal(json_array_size(workers), 4);
+    for (size_t i = 0; i < 3; i++) {
+        json_t *worker = json_array_get(workers, i);
+        expect_text(worker, "state", "active");
+        assert_int_equal(number(worker, "pushes_per_s"), i < 2 ? 100 : 1);
+    }
+    expect_text(json_array_get(workers, 3), "state", "lost");
+    json_decref(json);
+}
+
+static json_int_t last_listed_worker(struct fixture *f)
+{
+    json_t *json = fixture_json(f, "/v1/jobs/digits?nodes=0");
+    json_t *workers = json_object_get(json, "workers");
+    assert_int_equal(json_array_size(workers), TRACED_WORKERS);
+    const json_int_t worker = number(json_array_get(workers, TRACED_WORKERS - 1), "worker");
+    json_decref(json);
+    return worker;
+}
+
+static void a_long_gone_worker_gives_its_place_to_a_new_one(void **state)
+{
+    struct fixture *f = *state;
+    create_asynchronous(f);
+    for (uint32_t worker = 0; worker <= TRACED_WORKERS; worker++) {
+        push(f, worker, worker, true);
+        rig_advance(&f->rig, 1);
+        rig_forget(&f->rig);
+    }
+    assert_int_equal(last_listed_worker(f), TRACED_WORKERS - 1);
+    rig_advance(&f->rig, 600000);
+    push(f, 700, TRACED_WORKERS + 1, true);
+    assert_int_equal(last_listed_worker(f), 700);
+}
+
 static void closed_rounds_stay_until_they_are_retired(void **state)
 {
     struct fixture *f = *state;
@@ -394,6 +456,8 @@ int main(void)
         JOBS_TEST(a_worker_that_has_missed_the_round_before_is_missing_too),
         JOBS_TEST(lists_of_workers_are_right_around_multiples_of_64),
         JOBS_TEST(a_silent_job_has_no_workers),
+        JOBS_TEST(each_worker_has_its_own_rate_until_it_freezes),
+        JOBS_TEST(a_long_gone_worker_gives_its_place_to_a_new_one),
         JOBS_TEST(closed_rounds_stay_until_they_are_retired),
         cmocka_unit_test(any_bytes_in_a_name_give_valid_json),
         JOBS_TEST(as_many_nodes_as_possible),
