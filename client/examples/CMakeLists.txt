@@ -1,4 +1,4 @@
-foreach(name sum worker)
+foreach(name sum table worker)
     add_executable(example_${name} ${name}.c)
     target_link_libraries(example_${name} PRIVATE gradfold_shared m)
     set_target_properties(example_${name} PROPERTIES

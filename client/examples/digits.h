@@ -1,5 +1,5 @@
 /* The model of worker.c: softmax regression on images of handwritten digits. It uses no
- * gradfold. */
+ * gradfold. table.c has a model of its own for the same images. */
 #ifndef EXAMPLES_DIGITS_H
 #define EXAMPLES_DIGITS_H
 
@@ -40,26 +40,34 @@ static bool load_images(const char *path)
     return count == IMAGES * INPUTS;
 }
 
-/* Returns the likeliest digit, and gives the probability of each. */
-static int predict(const float image[INPUTS], float probabilities[CLASSES])
+/* Turns the digits' scores into probabilities, and returns the likeliest digit. */
+static int softmax(float scores[CLASSES])
 {
     float total = 0;
     int best = 0;
     for (int c = 0; c < CLASSES; c++) {
-        float score = 0;
-        for (int j = 0; j < INPUTS; j++)
-            score += weights[c][j] * image[j];
-        probabilities[c] = expf(score);
-        total += probabilities[c];
-        best = probabilities[c] > probabilities[best] ? c : best;
+        scores[c] = expf(scores[c]);
+        total += scores[c];
+        best = scores[c] > scores[best] ? c : best;
     }
     for (int c = 0; c < CLASSES; c++)
-        probabilities[c] /= total;
+        scores[c] /= total;
     return best;
 }
 
+/* Returns the likeliest digit, and gives the probability of each. */
+static inline int predict(const float image[INPUTS], float probabilities[CLASSES])
+{
+    for (int c = 0; c < CLASSES; c++) {
+        probabilities[c] = 0;
+        for (int j = 0; j < INPUTS; j++)
+            probabilities[c] += weights[c][j] * image[j];
+    }
+    return softmax(probabilities);
+}
+
 /* Returns the mean cross-entropy loss of the batch with this number, and writes its gradient. */
-static double compute_gradient(uint64_t batch, float gradient[CLASSES][INPUTS])
+static inline double compute_gradient(uint64_t batch, float gradient[CLASSES][INPUTS])
 {
     double loss = 0;
     memset(gradient, 0, sizeof weights);
@@ -76,24 +84,30 @@ static double compute_gradient(uint64_t batch, float gradient[CLASSES][INPUTS])
     return loss;
 }
 
-static void update_weights(float gradient[CLASSES][INPUTS])
+static inline void update_weights(float gradient[CLASSES][INPUTS])
 {
     for (int c = 0; c < CLASSES; c++)
         for (int j = 0; j < INPUTS; j++)
             weights[c][j] -= gradient[c][j]; /* SGD with the learning rate 1 */
 }
 
-static void print_accuracy_and_hash(void)
+/* right: how many test images got the right digit. */
+static void print_result(int right, const void *model, size_t model_bytes)
+{
+    unsigned long long hash = 0xcbf29ce484222325; /* FNV-1a */
+    for (size_t i = 0; i < model_bytes; i++)
+        hash = (hash ^ ((const unsigned char *)model)[i]) * 0x100000001b3;
+    printf("test accuracy %.1f %%, weights %016llx\n", 100.0 * right / (IMAGES - TRAINING_IMAGES),
+           hash);
+}
+
+static inline void print_accuracy_and_hash(void)
 {
     float probabilities[CLASSES];
     int right = 0;
     for (int i = TRAINING_IMAGES; i < IMAGES; i++)
         right += predict(images[i], probabilities) == labels[i];
-    unsigned long long hash = 0xcbf29ce484222325; /* FNV-1a */
-    for (size_t i = 0; i < sizeof weights; i++)
-        hash = (hash ^ ((const unsigned char *)weights)[i]) * 0x100000001b3;
-    printf("test accuracy %.1f %%, weights %016llx\n", 100.0 * right / (IMAGES - TRAINING_IMAGES),
-           hash);
+    print_result(right, weights, sizeof weights);
 }
 
 #endif

@@ -1,4 +1,4 @@
-"""The trainings of deploy/demo. It needs only the standard library and a build's programs.
+"""The elastic trainings of deploy/demo. It needs only the standard library and a build's programs.
 
 usage: elastic.py BUILD/bin
 
@@ -16,9 +16,8 @@ import string
 import sys
 from pathlib import Path
 
-from processes import LOOPBACK, Cluster, Process, check_identical, reserve_port, run_demo
+from processes import DATA, LOOPBACK, Cluster, Process, check_identical, reserve_port, run_demo
 
-DATA = Path(__file__).resolve().parents[2] / "tests/support/data/digits.csv"
 STEPS = 60  # as in worker.c
 MICROBATCHES = 12  # as in worker.c
 STEPS_IN_ROW = 4

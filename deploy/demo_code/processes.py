@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+DATA = Path(__file__).resolve().parents[2] / "tests/support/data/digits.csv"
 LOOPBACK = "127.0.0.1"
 TIMEOUT_SECONDS = 600
 PR_SET_PDEATHSIG = 1

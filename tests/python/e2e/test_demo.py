@@ -29,8 +29,12 @@ def test_killed_workers_in_c_end_with_the_weights_of_one_undisturbed_worker(tmp_
     demo = run_demo(GRADFOLDD_LOCAL="token", TMPDIR=str(temporary))
     assert demo.returncode == 0 and demo.stdout.endswith("docs/elastic.md\n"), demo.stdout
     assert re.match(r"(?s)Three workers.*?kill -9 the server.*?pull 1, 1, 1\n", demo.stdout)
-    assert "delete the server's disk" in demo.stdout
-    hashes = re.findall(r"weights (\w{16})", demo.stdout)
+    table, elastic = demo.stdout.split("embedding table")[1].split("Elastic workers")
+    results = re.findall(r"test accuracy (\d+).*weights (\w{16})", table)
+    assert "kill -9 the server" in table and results == 3 * results[:1]
+    assert int(results[0][0]) >= 80
+    assert "delete the server's disk" in elastic
+    hashes = re.findall(r"weights (\w{16})", elastic)
     assert hashes == 4 * hashes[:1] != []
     drawn = "".join(re.findall(r" ([A-Z*]{12})(?= |$)", demo.stdout, re.M))
     assert len(drawn) == 60 * 12 and len(set(drawn)) > 3, demo.stdout
