@@ -1,5 +1,6 @@
 """Clients that send little, and want the server to keep much or to make others wait."""
 
+import collections
 import contextlib
 import ctypes
 import errno
@@ -10,6 +11,7 @@ import socket
 import struct
 import time
 import unittest
+from pathlib import Path
 
 import pytest
 import wire
@@ -170,34 +172,36 @@ class HeaderTest(ServerCase):
 class LongHeaderTest(ServerCase):
     OPTIONS = ("--io-threads", "1")
 
-    def small_push_while(self, request, code):
-        """Sends the request on its own connection, and small pushes on another one. Returns the
-        longest time that a push took, and the time of the request, in seconds."""
-        job, conn, waits = self.vector_job(), self.connect(), []
-        conn.send_raw(request)
-        sent = time.monotonic()
-        conn.sock.setblocking(False)
-        while True:
-            before = time.monotonic()
-            self.accept(job, [tensor(0, [1] * 4)])
-            waits.append(time.monotonic() - before)
-            with contextlib.suppress(BlockingIOError):
-                if conn.sock.recv(1, socket.MSG_PEEK):
-                    break
-        took = time.monotonic() - sent
-        conn.sock.settimeout(wire.DEADLINE)
-        self.expect(conn.wait(99), code)
-        conn.close()
-        return max(waits), took
+    def cpu_time_of_threads(self, action):
+        """Returns the nanoseconds that each of the server's threads has used during the action."""
 
-    def test_small_pushes_do_not_wait_for_long_headers(self):
+        def so_far():
+            files = Path(f"/proc/{self.server.process.pid}/task").glob("*/schedstat")
+            return collections.Counter({file: int(file.read_text().split()[0]) for file in files})
+
+        before = so_far()
+        action()
+        return so_far() - before
+
+    def test_the_thread_of_small_pushes_does_not_read_long_headers(self):
+        """Compares CPU times, because those do not depend on the machine's load."""
+        job = self.vector_job()
+
+        def push():
+            for _ in range(200):
+                self.accept(job, [tensor(0, [1] * 4)])
+
+        def send(request, code):
+            self.conn.send_raw(request)
+            self.expect(self.conn.wait(99), code)
+
+        [(serving, _)] = self.cpu_time_of_threads(push).most_common(1)
         for request, code in (
             (long_request("evil", last="0"), wire.INVALID_ARGUMENT),
             (long_request(self.name()), OK),
         ):
-            # The system can stop this program at any time, but not each time.
-            tries = (self.small_push_while(request, code) for _ in range(50))
-            self.assertTrue(any(wait < took / 4 for wait, took in tries))
+            used = self.cpu_time_of_threads(lambda: send(request, code))
+            self.assertLess(used[serving], used.total() / 4)
 
     def test_many_short_requests_about_a_long_job_take_turns_with_others(self):
         job, rounds = self.name(), 200

@@ -443,12 +443,14 @@ def test_two_first_workers_on_slow_links_do_not_take_the_save_from_each_other():
 @pytest.mark.slow
 def test_a_slow_link_gets_one_warning_that_names_rounding_and_local_steps(far, name, logged):
     gradient = np.random.default_rng(0).standard_normal((250, 200), "f4")
+    all_have_joined = threading.Barrier(4, timeout=60 * server.SCALE)
 
     def work(_):
-        with Proxy(far.address, bytes_a_second=500_000) as proxy:
+        with Proxy(far.address, bytes_a_second=200_000) as proxy:
             with gradfold.connect(proxy.address, shared_memory=False) as client:
                 state = {"sum": np.zeros(1, "f4")}
-                loop = gradfold.ElasticLoop(client, name, state, gradient, 4)
+                loop = gradfold.ElasticLoop(client, name, state, gradient, 20)
+                all_have_joined.wait()
                 for step in loop.steps(1000):  # a short job gets no advice of local steps
                     for index in loop.microbatches():
                         time.sleep(0.1)
@@ -458,8 +460,8 @@ def test_a_slow_link_gets_one_warning_that_names_rounding_and_local_steps(far, n
                         break
                 loop.finish()
 
-    # Local steps are advised only if they would beat one machine. With two workers, they would win
-    # by so little that a busy machine could change the advice.
+    # A step takes 2.4 s, of which the exchange takes 1.8, and one machine would need 2 s. These
+    # are sleeps, so the advice holds unless a busy machine adds most of a second to each step.
     with concurrent.futures.ThreadPoolExecutor(4) as pool:
         list(pool.map(work, range(4)))
     assert 1 <= logged("--rounding fine would save .* --local-steps \\d+ would save") <= 4

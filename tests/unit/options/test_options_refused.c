@@ -186,8 +186,13 @@ static void random_words_are_refused_in_one_line(void **state)
         }
         struct fixture f;
         fixture_init(&f);
-        if (READ(&f, words[0], words[1], words[2]) != OPTIONS_REFUSED)
+        if (READ(&f, words[0], words[1], words[2]) != OPTIONS_REFUSED) {
+            /* Random words are sound only if they begin with an option, or ask for help. */
+            assert_true(words[0][0] == '-' || strcmp(words[1], "--help") == 0 ||
+                        strcmp(words[2], "--help") == 0);
             continue;
+        }
+        assert_true(f.text[0] != '\0');
         for (const char *c = f.text; *c != '\0'; c++)
             assert_true(*c >= ' ' && *c <= '~');
         assert_true(strlen(f.text) < 600);
