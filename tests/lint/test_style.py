@@ -51,8 +51,9 @@ def test_clang_format(sources):
     expect_success("clang-format", "--dry-run", "--Werror", *(f.path for f in sources if f.is_c))
 
 
-def test_clang_tidy_on_new_files():
-    expect_success("tests/lint/clang-tidy", BUILD)
+@pytest.mark.parametrize("options", [["--quick"], pytest.param([], marks=pytest.mark.exhaustive)])
+def test_clang_tidy_on_new_files(options):
+    expect_success("tests/lint/clang-tidy", *options, BUILD)
 
 
 def test_shellcheck(sources):

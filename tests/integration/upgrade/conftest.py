@@ -23,7 +23,10 @@ def stored(request, tmp_path):
     return tmp_path
 
 
-@pytest.fixture(scope="session", params=INTERFACES, ids=name_of)
+OLDER_INTERFACES = [pytest.param(path, marks=pytest.mark.exhaustive) for path in INTERFACES[:-1]]
+
+
+@pytest.fixture(scope="session", params=[*OLDER_INTERFACES, INTERFACES[-1]], ids=name_of)
 def release(request, tmp_path_factory):
     """A directory with the guides, the examples, the schema and the ABI of a release."""
     folder = tmp_path_factory.mktemp("release")

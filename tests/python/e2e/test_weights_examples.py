@@ -84,7 +84,6 @@ def test_fedadam_is_as_good_as_one_process(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_word_vectors_are_as_good_as_those_of_pytorchs_adagrad(tmp_path):
     pytest.importorskip("torch")
     loss, alone, first = train_with_kills(tmp_path, "word_vectors.py", 2, 400, "--steps")
