@@ -287,6 +287,38 @@ class HeldWeights:
         self.expect_version(client, 4)
 
 
+class Optimizers:
+    """Momentum, a table with raw ids and first values, and a push's rate, which need format 12."""
+
+    ids = (-7, 10**18)
+
+    def create(self, client):
+        adagrad = gradfold.optim.Adagrad(lr=5, eps=2**-100)
+        ones = gradfold.Uniform(1, 1 + 2**-40)  # rounds to 1
+        table = Node("table", (None, 2), rows=4, capacity=9, optimizer=adagrad, init=ones)
+        nodes, sgd = (Node("dense", (SMALL,)), table), gradfold.optim.SGD(lr=1, momentum=0.5)
+        return client.create_job(
+            "trained", nodes, 2, initial={"dense": ramp(SMALL, 1)}, optimizer=sgd
+        )
+
+    def push(self, client, round, worker):
+        rows = gradfold.Rows(self.ids[:round], np.full((round, 2), 2 + round, np.float32))
+        tensors = {"dense": ramp(SMALL, 4 * worker), "table": rows}
+        return client.push("trained", round, worker, 7, tensors, final=True, lr=round)
+
+    def before(self, client):
+        assert self.create(client).created
+        for round, worker in (1, 0), (1, 1), (2, 1):
+            self.push(client, round, worker)
+
+    def after(self, client):
+        assert not self.create(client).created
+        assert self.push(client, 2, 1).duplicate and not self.push(client, 2, 0).duplicate
+        weights = client.pull("trained", 2, rows={"table": [*self.ids, 5]})
+        expect(weights["dense"], ramp(SMALL, 1 - 1 * 2 - 2 * 3))
+        expect(weights["table"][:, 0], [1 - 5 - 5 * 4 / 5, 1 - 5, 1])
+
+
 CASES = {
     case.__name__: case
     for case in (
@@ -300,6 +332,7 @@ CASES = {
         Parts,
         KeysInMemory,
         HeldWeights,
+        Optimizers,
     )
 }
 

@@ -32,9 +32,11 @@ def build():
 
 @pytest.fixture(scope="session")
 def own_recording(tmp_path_factory):
-    """What the next release will record of held weights and shares, which 0.18.0 lacks."""
+    """What the next release will record of held weights and shares."""
     folder = tmp_path_factory.mktemp("recording")
-    runpy.run_path(f"{HERE}/record")["record_server"](Build(BUILD), folder, "HeldWeights")
+    runpy.run_path(f"{HERE}/record")["record_server"](
+        Build(BUILD), folder, "HeldWeights", "Optimizers"
+    )
     path = folder / "own.tar.gz"
     subprocess.run(["tar", "-czSf", path, *os.listdir(folder)], cwd=folder, check=True)
     return path
@@ -197,7 +199,8 @@ def test_a_release_without_held_weights_refuses_their_state_and_export(build, ow
 
 def two_builds_work_together(first, second):
     """The server changes from the first build to the second. Clients have the other build."""
-    cases = [name for name in CASES if name != "HeldWeights" or holds_weights(OTHER_TREE)]
+    known = Path(OTHER_TREE, "tests/integration/upgrade/cases.py").read_text("utf-8")
+    cases = [name for name in CASES if f"class {name}" in known]
     with state_folder() as state:
         with first.serve_until_killed(state) as server:
             second.run_cases("before", server.address, *cases)
