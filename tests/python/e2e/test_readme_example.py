@@ -1,4 +1,4 @@
-"""Runs the NumPy programs of the README and of docs/push-pull.md."""
+"""Runs the programs of the README and of docs/push-pull.md."""
 
 import re
 
@@ -22,6 +22,13 @@ def test_the_numpy_program():
 def test_the_parameter_server_in_ten_lines():
     program = pasted("README.md", "ten-lines", "python")
     assert run_all([["-c", program]]) == ["[1. 1. 1.]\n"]
+
+
+def test_the_pytorch_model_learns_its_table():
+    pytest.importorskip("torch")
+    [said] = run_all([["-c", pasted("README.md", "ServerEmbeddings", "python")]])
+    losses = [float(loss) for loss in re.findall(r"loss (.*)", said)]
+    assert len(losses) == 200 and losses[0] > 0.05 and losses[-1] < 0.01
 
 
 def test_the_program_with_a_tree():
