@@ -347,7 +347,7 @@ class FullDisk(Disk, ServerCase):
     def test_an_ended_job_stays_ended_until_it_goes_on(self):
         folder = tempfile.mkdtemp(dir=self.folder.name)
         self.addCleanup(shutil.rmtree, folder)
-        for goes_on, state in ((False, "finished"), (True, "running"), (False, "finished")):
+        for goes_on, state in ((False, "finished"), (True, "no workers"), (False, "finished")):
             server = Server("--state-dir", folder).start()
             conn = server.connect()
             spec = self.spec([wire.node(wire.F32, [SMALL])], name="job")
