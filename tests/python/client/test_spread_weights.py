@@ -473,6 +473,8 @@ def test_a_backup_restores_the_model_after_the_loss_of_a_directory(tmp_path, los
                 client.create_job("model", SMALL, initial=ones(), **HELD)
             status = ctl(address, "status")
             assert "HAS NO SHARE" in status and "delete" not in status + str(e.value)
+            ctl(address, "import", "anew", tmp_path / "model.safetensors")  # as the error advises
+            assert values(client, client.describe("anew")) == [2]
             ctl(address, "delete", "model")
             ctl(address, "import", "model", tmp_path / "model.safetensors")
             job = client.create_job("model", SMALL, initial=ones(), **HELD)
