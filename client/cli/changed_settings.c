@@ -68,7 +68,7 @@ static enum exit_status assignment_read(struct assignment *assignment, char *wor
         if (strcmp(optimizer_number_name(assignment->number), name) == 0)
             return STATUS_DONE;
     return print_failure(STATUS_USAGE,
-                         "cannot use --set '%s': no optimizer has the number '%s'. `gradfoldctl "
+                         "cannot use --set '%s': no optimizer has the setting '%s'. `gradfoldctl "
                          "import --help` lists the names",
                          assignment->text, name);
 }

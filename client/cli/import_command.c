@@ -29,7 +29,7 @@ const struct command_option import_options[] = {
     {.name = "set",
      .value = "CHANGE",
      .kind = OPTION_TEXT,
-     .help = "change a number of the job's optimizer, as in lr=0.01, or\n"
+     .help = "change a setting of the job's optimizer, as in lr=0.01, or\n"
              "of a node's own, as in user:lr=0.01 or 'layers.*:eps=1e-6'.\n"
              "Can be repeated. The names are lr, weight_decay, momentum,\n"
              "beta1, beta2, eps and initial_accumulator_value"},

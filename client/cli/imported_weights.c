@@ -221,9 +221,9 @@ static enum exit_status match_nodes(struct imported_job *job, json_t *settings)
     }
     const char *extra = json_object_iter_key(json_object_iter(unmatched));
     if (extra != nullptr)
-        return print_failure(STATUS_FILE,
-                             "cannot read '%s': the tensor '%.255s' is no node of the exported job",
-                             job->path, extra);
+        return print_failure(
+            STATUS_FILE, "cannot read '%s': the tensor '%.255s' is not a node of the exported job",
+            job->path, extra);
     return STATUS_DONE;
 }
 

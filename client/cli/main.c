@@ -65,7 +65,7 @@ static const struct command commands[] = {
      "Shows the step, the loss, the live workers and any problems of each elastic job.\n"
      "For push-and-pull jobs, it shows which workers have not pushed yet, and the\n"
      "version, size, optimizers and stored rows of held weights. If you name a JOB, it\n"
-     "also lists its rounds.",
+     "also lists its rounds and workers.",
      RUN(status)},
     {"top", "show the state continuously, with rates", "", NULL, 0,
      "Continuously shows the state of the server and its jobs, with GB/s and rounds\n"

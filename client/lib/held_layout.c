@@ -35,8 +35,9 @@ gf_code held_layout_init(struct spread_layout *layout, const gf_node *nodes, siz
             blocks += howmany(node->elements, CUT_ELEMENTS);
         else if (node->ndim == 0 || !shape_size(node->dtype, node->shape + 1, node->ndim - 1,
                                                 &node->width, &row_bytes))
-            return report(error, GF_INVALID_ARGUMENT,
-                          "node %zu: a table has a dimension, and rows that fit in memory", id);
+            return report(
+                error, GF_INVALID_ARGUMENT,
+                "node %zu: a table needs at least one dimension, and rows that fit in memory", id);
     }
     return GF_OK;
 }

@@ -77,7 +77,7 @@ static gf_code divide_ids(struct held_pull *pull, const struct spread_layout *la
     struct error why;
     if (node_of(layout, gradient)->rows == 0 || is_ids(gradient) || asked->exists)
         return report(error, GF_INVALID_ARGUMENT,
-                      "cannot pull rows of node %" PRIu64 ": it is no table, or is named twice",
+                      "cannot pull rows of node %" PRIu64 ": it is not a table, or is named twice",
                       gradient->node);
     if (held_check_ids(layout, gradient->node, rows->ids, rows->n, &why) != CODE_OK)
         return report(error, (gf_code)why.code, "cannot pull rows: %.400s", why.message);

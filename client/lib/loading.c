@@ -130,7 +130,7 @@ static gf_code initial_check_plain_job(const gf_job_args *args, gf_error *error)
         if (args->nodes[id].rows > 0)
             return report(error, GF_INVALID_ARGUMENT,
                           "cannot create job '%.80s': node %zu has `rows`, and a table needs a job "
-                          "with initial weights",
+                          "that holds weights. Pass `initial`, which may be empty",
                           args->name, id);
     return GF_OK;
 }

@@ -303,7 +303,7 @@ static gf_code shares_learn(const struct shares *shares, const uint64_t *ids,
     const size_t name_bytes = strlen(shares->name) + 1;
     for (size_t id = 0; job->holds_weights && id < n_nodes; id++)
         if (nodes[id].dtype != GF_F32 && nodes[id].dtype != GF_F64)
-            return report(error, GF_CLIENT_PROTOCOL, "the weights of node %zu are no floats", id);
+            return report(error, GF_CLIENT_PROTOCOL, "the weights of node %zu are not floats", id);
     struct spread_job *spread = calloc(1, sizeof *spread + name_bytes);
     if (spread == NULL)
         return report(error, GF_CLIENT_NO_MEMORY, "no memory for a spread job");
@@ -379,7 +379,7 @@ gf_code shares_check_rules(const gf_job_args *args, gf_error *error)
     const uint32_t quorum = args->quorum != 0 ? args->quorum : args->world_size;
     for (size_t i = 0; i < args->n_nodes; i++) {
         if (args->nodes[i].rows > 0 && !args->holds_weights)
-            lacks = "a table without initial weights";
+            lacks = "a table without held weights. Pass `initial`, which may be empty";
         if (args->nodes[i].expected > 0)
             lacks = "nodes with `expected`: each worker makes one push in a round";
     }
@@ -533,7 +533,8 @@ gf_code shares_create(gf_client *client, const gf_job_args *args, gf_job **job, 
     gf_code code = spec_message_init(&checked, args, error);
     if (code == GF_OK && spec_needs_optimizers(&checked.message))
         code = report(error, GF_INVALID_ARGUMENT,
-                      "an optimizer, `init` and `capacity` need a job with initial weights");
+                      "an optimizer, `init` and `capacity` need a job that holds weights. "
+                      "Pass `initial`, which may be empty");
     spec_message_free(&checked);
     if (code == GF_OK)
         code = shares_check_rules(args, error);

@@ -47,8 +47,9 @@ static void write_full_tables(struct text *out, const struct part *part)
         char sentence[256];
         const char *name = part->tape.nodes[table->node].name;
         snprintf(sentence, sizeof sentence,
-                 "the table '%.160s' is at least %u%% full. Give it a larger capacity", name,
-                 FULL_PERCENT);
+                 "the table '%.160s' is at least %u%% full. To enlarge it, call create_job() with "
+                 "a larger capacity",
+                 name, FULL_PERCENT);
         text_add(out, n++ == 0 ? ",\"full_tables\":[" : ",");
         text_json(out, sentence);
     }

@@ -247,7 +247,7 @@ static const struct {
                          "Rows in use in all of the job's tables with raw ids."},
     [JOB_FULLEST_TABLE] =
         {"gradfoldd_job_fullest_table_percent", "gauge",
-         "Rows in use in the fullest of these tables, as a share of its capacity."},
+         "Rows in use in the job's fullest table with raw ids, in percent of its capacity."},
     [JOB_OPTIMIZERS] = {"gradfoldd_job_optimizer", "gauge",
                         "1 for each optimizer that a node of the job's held weights has."},
     [JOB_ACTIVE_WORKERS] = {"gradfoldd_job_workers_active", "gauge",

@@ -67,7 +67,7 @@ enum code export_piece_new(const struct part *part, struct peer *peer, const str
     if (!part->rules.holds_weights || ask->n_nodes == 0 || ask->n_rows > 0)
         return refuse_piece(error);
     if (!list_empty(&peer->pieces))
-        return error_set(error, CODE_UNAVAILABLE, "the last piece is not sent yet");
+        return error_set(error, CODE_UNAVAILABLE, "the previous piece is still being sent");
     struct pulled_copy *made =
         malloc(sizeof *made + ask->n_nodes * (sizeof *made->nodes + sizeof(uint64_t)));
     if (made == nullptr)
@@ -111,7 +111,7 @@ enum code export_begin(struct core *core, struct part *part, struct peer *peer, 
         export_end(core, part);
     if (!export_yields(core, part)) {
         peer->advanced_ms = part->exported_ms;
-        return error_set(error, CODE_UNAVAILABLE, "another export of the job runs");
+        return error_set(error, CODE_UNAVAILABLE, "another export of the job is running");
     }
     part->pins[PIN_OF_EXPORT] = pin_new(part, version);
     if (part->pins[PIN_OF_EXPORT] == nullptr)

@@ -95,7 +95,8 @@ static enum code grow_like(struct core *core, struct part *part, struct part *la
                                             .values = has->values};
     const bool has_more_workers = larger->rules.world_size > part->rules.world_size;
     if (has_more_workers && round_open(part)->batch != nullptr) /* it writes to the traces */
-        return error_set(&reply->error, CODE_UNAVAILABLE, "a fold of the open round runs");
+        return error_set(&reply->error, CODE_UNAVAILABLE,
+                         "the server is adding the open round's pushes. Try again");
     const uint64_t list_bytes = part->list_bytes;
     part->list_bytes =
         larger->list_bytes - admission_bytes_of_size(larger) + admission_bytes_of_size(part);

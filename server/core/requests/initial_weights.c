@@ -40,7 +40,7 @@ static enum code check_piece(const struct part *part, const struct contribution 
 {
     const struct array array = array_by_id(part, c->node);
     if (!array.exists || c->node >> ARRAY_KIND_SHIFT == ARRAY_COUNT)
-        return error_set(error, CODE_UNKNOWN_NODE, "node %" PRIu64 ": the tape has %zu nodes",
+        return error_set(error, CODE_UNKNOWN_NODE, "node %" PRIu64 ": the job has only %zu nodes",
                          c->node, part->tape.size);
     const uint32_t node = array_node(c->node);
     if (c->dtype != (int)array.dtype)

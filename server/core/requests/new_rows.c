@@ -20,7 +20,8 @@ static struct id_table *table_of(const struct term *term)
 static enum code refuse_claim(const struct part *part, const struct id_table *table,
                               struct error *error)
 {
-    const char *enlarge = "A call that creates this job with a larger capacity enlarges the table";
+    const char *enlarge = "To enlarge the table and keep its rows, call create_job() with the same "
+                          "name and a larger `capacity`";
     if (table->index.count <= id_table_capacity(part, table))
         return error_set(error, CODE_RESOURCE_EXHAUSTED, "memory is exhausted");
     if (part_is_share(part) && id_table_capacity(part, table) < ID_INDEX_ROWS_MAX)

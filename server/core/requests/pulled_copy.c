@@ -29,8 +29,8 @@ static enum code check_rows(const struct part *part, const struct pull_offer *as
             return error_set(error, CODE_INVALID_ARGUMENT, "the ids of a table have no rows");
         if (part->tape.nodes[id].rows == 0)
             return error_set(error, CODE_INVALID_ARGUMENT,
-                             "node %" PRIu32 " '%.80s' is no table. Create it with `rows`, in a "
-                             "job with initial weights",
+                             "node %" PRIu32 " '%.80s' is not a table. Create it with `rows`, in a "
+                             "job that holds weights",
                              id, part->tape.nodes[id].name);
         n_ids += rows->bytes / sizeof(int64_t);
         if (n_ids > LIMIT_PULLED_IDS)

@@ -40,7 +40,7 @@ enum code damage_admit(const struct event *event, struct error *error)
         return CODE_OK;
     return error_set(
         error, CODE_CHECKSUM_MISMATCH,
-        "damage of the server's disk has cost jobs whose names are unknown, and this may "
+        "damage to the server's disk has destroyed jobs whose names are unknown, and this may "
         "be one of them. Stop the workers of lost models. Then delete the file "
         "'" UNKNOWN_DAMAGE_FILE "' in the server's state directory, and import their backups");
 }

@@ -140,7 +140,8 @@ enum code optimizers_check(const struct part_spec *spec, struct error *error)
         return CODE_OK;
     if (!spec->rules.holds_weights)
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "an optimizer, `init` and `capacity` need a job with initial weights");
+                         "an optimizer, `init` and `capacity` need a job that holds weights. "
+                         "Pass `initial`, which may be empty");
     if (check_optimizer(spec->optimizer, error) != CODE_OK)
         return error->code;
     size_t tables[LIMIT_ID_TABLES], n_tables = 0;

@@ -276,7 +276,8 @@ static enum code check_weights_node(const struct node_spec *n, struct error *err
                          "push stay as they are");
     if (n->rows > PUSHED_IDS_MAX || (n->rows > 0 && n->ndim == 0))
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "a table has a dimension, and `rows` is at most %d", PUSHED_IDS_MAX);
+                         "a table needs at least one dimension, and `rows` of at most %d",
+                         PUSHED_IDS_MAX);
     return CODE_OK;
 }
 
@@ -306,8 +307,9 @@ static enum code check_no_weights(const struct part_spec *s, struct error *error
     for (size_t i = 0; i < s->n_nodes; i++)
         if (s->nodes[i].rows > 0)
             return error_set(error, CODE_INVALID_ARGUMENT,
-                             "node %zu '%.80s': a table needs a job with initial weights", i,
-                             s->nodes[i].name);
+                             "node %zu '%.80s': a table needs a job that holds weights. Pass "
+                             "`initial`, which may be empty",
+                             i, s->nodes[i].name);
     if (s->initial_version > 0)
         return error_set(error, CODE_INVALID_ARGUMENT, "a version needs initial weights");
     return CODE_OK;

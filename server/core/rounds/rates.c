@@ -26,14 +26,14 @@ enum code rates_check(const struct part *part, const struct push_offer *offer, s
         return CODE_OK;
     if (part->held == nullptr || offer->is_initial)
         return error_set(error, CODE_INVALID_ARGUMENT,
-                         "`lr` needs a job with initial weights and an optimizer");
+                         "`lr` needs a job that was created with `initial` and an optimizer");
     if (offer->has_lr && check_rate(offer->lr, &part->optimizer, "job's", error) != CODE_OK)
         return error->code;
     for (size_t i = 0; i < offer->n_lrs; i++) {
         const uint32_t id = offer->lr_nodes[i];
         if (id >= part->tape.size)
             return error_set(error, CODE_UNKNOWN_NODE,
-                             "the rate of node %" PRIu32 ": the tape has %zu nodes", id,
+                             "the rate of node %" PRIu32 ": the job has only %zu nodes", id,
                              part->tape.size);
         if (i > 0 && id <= offer->lr_nodes[i - 1])
             return error_set(error, CODE_INVALID_ARGUMENT, "the nodes of `lrs` must be ascending");

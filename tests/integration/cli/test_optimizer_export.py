@@ -246,7 +246,7 @@ class Optimizers(Case):
             ("lr=", "must be a number"),
             ("lr=0,1", "must be a number"),
             ("lr=nan", "must be a number"),
-            ("rate=1", "no optimizer has the number 'rate'"),
+            ("rate=1", "no optimizer has the setting 'rate'"),
             ("momentum=0.5", "AdamW, which has no momentum"),
             ("users:lr=1", "no node 'users'"),
             ("user:lr=1", "leave out 'user:'"),

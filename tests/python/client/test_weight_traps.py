@@ -63,7 +63,7 @@ def test_a_version_has_no_counts(client, name):
 def test_errors_of_an_open_round_name_their_cause(address, client, name):
     job = client.create_job(name, ONE, 100, quorum=3, initial=ONE)
     client.push(job, 1, 17, 0, ONE, final=True)
-    assert "earlier visit" in error_of(
+    assert "earlier in this round" in error_of(
         gradfold.Conflict, client.push, job, 1, 17, 0, TWO, final=True
     )
     error = error_of(gradfold.DeadlineExceeded, client.pull, job, 1, timeout=0.3)

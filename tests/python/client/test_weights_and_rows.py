@@ -101,7 +101,7 @@ def test_an_existing_job_continues_and_logs_its_version(client, job, caplog):
         (NODES, [("bias", BIAS), (1, BIAS)], gradfold.InvalidArgument, "twice"),
         (NODES, {"bias": BIAS * np.nan}, gradfold.NonFinite, "initial weights"),
         (NODES, {"bias": np.arange(3)}, gradfold.InvalidArgument, "integers: 'bias'"),
-        (NODES, None, gradfold.InvalidArgument, "table needs a job with initial weights"),
+        (NODES, None, gradfold.InvalidArgument, "table needs a job that holds weights"),
         ({"w": BIAS, "steps": 0}, {}, gradfold.InvalidArgument, "integers: 'steps'"),
         ([Node("w", (3,), "f16")], {"w": BIAS.astype("e")}, gradfold.InvalidArgument, "Use f32"),
     ],
@@ -263,7 +263,7 @@ def test_wrong_rows_refuse_the_whole_push(client, job, change, error, words):
     "rows, into, error, words",
     [
         ({"table": [10]}, None, gradfold.InvalidArgument, "no row 10"),
-        ({"bias": [0]}, None, gradfold.InvalidArgument, "no table"),
+        ({"bias": [0]}, None, gradfold.InvalidArgument, "not a table"),
         ({"tabel": np.arange(2)}, None, gradfold.UnknownNode, "'tabel'"),
         ({"tabel": [0]}, None, gradfold.UnknownNode, "'tabel"),
         ({"table": [0], 0: [1]}, None, ValueError, "twice"),

@@ -235,7 +235,7 @@ static void a_spread_job_of_sums_takes_no_optimizer_and_no_rate(void **state)
     args.spread = true;
     gf_error error;
     assert_int_equal(gf_job_create(*state, &args, nullptr, &error), GF_INVALID_ARGUMENT);
-    assert_non_null(strstr(error.message, "need a job with initial weights"));
+    assert_non_null(strstr(error.message, "need a job that holds weights"));
     args.optimizer = nullptr;
     assert_int_equal(gf_job_create(*state, &args, nullptr, nullptr), GF_OK);
     gf_push_args push = push_with_rates(args.name, &(gf_rate){1, 1}, 1);

@@ -167,8 +167,8 @@ def asked(job: Job, rows: Tree) -> dict[int, Ids]:
         what = f"cannot pull rows of node {node.name or node_id!r}"
         if not node.rows:
             raise errors.InvalidArgument(
-                f"{what}: it is no table. Create it as Node(name, shape, rows=...), in a job with "
-                "`initial`"
+                f"{what}: it is not a table. Create it as Node(name, shape, rows=...), in a job "
+                "with `initial`"
             )
         if node_id in ids_of_node:
             raise ValueError(f"{what} twice: give either its name or its id")

@@ -61,13 +61,13 @@ class ServerOptimizer(torch.optim.Optimizer):
     The constructor creates or continues the job, and loads the job's weights into the model.
 
     Args:
-        optimizer: A new SGD, Adagrad, Adam or AdamW of `torch.optim`. It never makes a step.
+        optimizer: A new SGD, Adagrad, Adam or AdamW of `torch.optim`. Only its settings are used.
         model: The module that contains all weights of the optimizer, already on its device.
         job: The name of the job.
         client: By default, a client of $GRADFOLD_SERVER that waits without a time limit.
         worker: The number of this worker. By default $RANK, $SLURM_PROCID, or 0.
         world_size: The number of workers. By default $WORLD_SIZE, $SLURM_NTASKS, or 1.
-        quorum: The number of workers that a step waits for. By default all, and with 1 none.
+        quorum: The workers that a step needs, by default all. With 1, no worker waits for another.
         spread: Divides the model among all servers of the client's list. Needs a quorum of 1.
 
     Raises:
@@ -155,7 +155,7 @@ class ServerOptimizer(torch.optim.Optimizer):
         Raises:
             InvalidArgument: The job has ended, or this worker or one that it needs has finished.
             NonFinite: A gradient or a buffer contains NaN or infinity. The step does not count.
-            ValueError: The script has changed a weight, or more of a group than its rate.
+            ValueError: The script has changed a weight, or a setting other than the learning rate.
         """
         if closure is not None:
             raise TypeError(
