@@ -249,7 +249,7 @@ static void forget_workers(json_t *job)
     if (json_object_get(job, "lost_workers") != nullptr)
         json_array_remove(json_object_get(job, "warnings"), 0);
     json_object_del(job, "lost_workers");
-    json_object_del(job, "workers");
+    json_object_del(job, "worker_states");
     json_object_del(job, "worker_counts");
 }
 
@@ -286,7 +286,7 @@ static long long workers_seen(const json_t *job)
  * with most warnings, or else with most workers. */
 static void join_workers(json_t *job, const json_t *other)
 {
-    static const char *const keys[] = {"warnings", "lost_workers", "non_finite", "workers",
+    static const char *const keys[] = {"warnings", "lost_workers", "non_finite", "worker_states",
                                        "worker_counts"};
     const size_t n_own = json_array_size(json_object_get(job, "warnings"));
     const size_t n_other = json_array_size(json_object_get(other, "warnings"));

@@ -453,8 +453,7 @@ static void print_snapshot(const struct snapshot *snapshot, bool is_one_job)
     member_list_print(stdout, snapshot->members);
     print_jobs(stdout, snapshot, NULL);
     for (size_t i = 0; i < json_array_size(snapshot->jobs); i++)
-        if (is_elastic_job(json_array_get(snapshot->jobs, i)))
-            print_elastic_step(stdout, json_array_get(snapshot->jobs, i));
+        print_elastic_step(stdout, json_array_get(snapshot->jobs, i));
     for (size_t i = 0; i < json_array_size(snapshot->jobs); i++)
         print_reason(json_array_get(snapshot->jobs, i));
     if (!is_one_job || job == NULL || snapshot->parts)

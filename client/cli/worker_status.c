@@ -80,7 +80,7 @@ static void print_worker_row(const json_t *worker)
 
 void print_workers(const json_t *job)
 {
-    const json_t *workers = json_object_get(job, "workers");
+    const json_t *workers = json_object_get(job, "worker_states");
     const size_t n = json_array_size(workers);
     print_unresponsive_workers(job);
     if (n == 0 || !has_quorum(job))

@@ -596,7 +596,7 @@ class JobView {
       e.hidden = !job.elastic;
     if (job.elastic)
       this.drawTraining(job);
-    this.drawWorkers(job, job.elastic ? [] : job.workers ?? [], open);
+    this.drawWorkers(job, job.worker_states ?? [], open);
     this.drawTables(job.tables ?? []);
   }
 

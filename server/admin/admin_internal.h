@@ -244,7 +244,8 @@ struct worker_counts {
 
 struct worker_counts workers_count(const struct part *part, uint64_t now_ms);
 
-/* These add the members `worker_counts` and `workers` to the JSON object of a part with seats. */
+/* These add the members `worker_counts` and `worker_states` to the JSON object of a part with
+ * seats. The name `workers` is taken: its entries have the fields of elastic workers. */
 void workers_write_counts(struct text *out, const struct part *part, uint64_t now_ms);
 void workers_write_states(struct text *out, const struct part *part, uint64_t now_ms);
 

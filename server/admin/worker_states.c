@@ -153,7 +153,7 @@ void workers_write_states(struct text *out, const struct part *part, uint64_t no
     sort_numbers(order, part->n_pushers);
     uint32_t next = 0, room = TRACED_WORKERS - part->n_pushers;
     const char *separator = "";
-    text_add(out, ",\"workers\":[");
+    text_add(out, ",\"worker_states\":[");
     for (uint32_t worker = 0; worker < part->rules.world_size; worker++) {
         const bool is_seen = next < part->n_pushers && order[next] >> 32 == worker;
         if (!is_seen && (room == 0 || !is_expected(part, worker)))

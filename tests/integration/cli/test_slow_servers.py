@@ -167,6 +167,6 @@ def test_a_server_that_has_lost_its_share_is_named_and_the_workers_are_not(pool)
     for job in get("v1/jobs")["jobs"][0], get("v1/jobs/job"):
         absent = job["spread"]["servers_without_share"]
         assert absent == [{"address": pool.addresses[1], "answers": True}]
-        assert "workers" not in job
+        assert "worker_states" not in job
     said = pool.status("job")
     assert f"{pool.addresses[1]} HAS NO SHARE" in said and "waits for worker" not in said

@@ -39,7 +39,7 @@ class Base(Case):
         return json.loads(self.server.http(f"/v1/jobs/{self.job}?nodes=0"))
 
     def workers(self, key="state"):
-        return {worker["worker"]: worker.get(key) for worker in self.summary()["workers"]}
+        return {worker["worker"]: worker.get(key) for worker in self.summary()["worker_states"]}
 
     def metric(self, name):
         pattern = rf'(?m)^gradfoldd_job_{name}{{job="{self.job}"}} (\S+)$'
@@ -59,6 +59,7 @@ class Workers(Base):
         subprocess.run(script, check=True)
         self.push(client, 2)
         assert self.workers() == {0: "left", 1: "left", 2: "active"}
+        assert "workers" not in self.summary()  # gradfoldctl 0.19 takes these for elastic workers
         said = self.output("status", self.job)
         assert f"{self.job}: workers: 1 active, 2 left\n" in said and "MICRO-BATCHES" not in said
         assert re.findall(r"(?m)^ +(\d) +(left|active) ", said) == [

@@ -273,7 +273,7 @@ static void each_worker_has_its_own_rate_until_it_freezes(void **state)
         rig_forget(&f->rig);
     }
     json_t *json = fixture_json(f, "/v1/jobs/digits?nodes=0");
-    json_t *workers = json_object_get(json, "workers");
+    json_t *workers = json_object_get(json, "worker_states");
     assert_int_equal(json_array_size(workers), 4);
     for (size_t i = 0; i < 3; i++) {
         json_t *worker = json_array_get(workers, i);
@@ -287,7 +287,7 @@ static void each_worker_has_its_own_rate_until_it_freezes(void **state)
 static json_int_t last_listed_worker(struct fixture *f)
 {
     json_t *json = fixture_json(f, "/v1/jobs/digits?nodes=0");
-    json_t *workers = json_object_get(json, "workers");
+    json_t *workers = json_object_get(json, "worker_states");
     assert_int_equal(json_array_size(workers), TRACED_WORKERS);
     const json_int_t worker = number(json_array_get(workers, TRACED_WORKERS - 1), "worker");
     json_decref(json);
