@@ -6,6 +6,7 @@
 
 constexpr size_t UNRESPONSIVE_SHOWN = 10;
 constexpr size_t WORKERS_SHOWN = 32; /* of more workers, the table has those that are not active */
+constexpr long long WORKERS_WATCHED = 256; /* by a server, at most */
 
 static const char *const states[] = {"active", "idle", "lost", "left"};
 
@@ -32,16 +33,18 @@ static bool has_quorum(const json_t *job)
 
 void print_worker_counts(FILE *out, const json_t *job, const char *label)
 {
-    bool has_begun = false;
+    long long n = 0;
     for (size_t i = 0; i < sizeof states / sizeof *states && has_quorum(job); i++) {
         if (count_of(job, states[i]) == 0)
             continue;
-        if (!has_begun)
+        if (n == 0)
             fprintf(out, "%s: workers:", label);
-        fprintf(out, "%s %lld %s", has_begun ? "," : "", count_of(job, states[i]), states[i]);
-        has_begun = true;
+        fprintf(out, "%s %lld %s", n > 0 ? "," : "", count_of(job, states[i]), states[i]);
+        n += count_of(job, states[i]);
     }
-    if (has_begun)
+    if (n == WORKERS_WATCHED && member_integer(json_object_get(job, "spec"), "world_size") > n)
+        fprintf(out, ", of the %lld that the server watches", n);
+    if (n > 0)
         fputc('\n', out);
 }
 

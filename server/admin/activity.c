@@ -68,9 +68,11 @@ static struct activity plain_activity(const struct part *part, uint64_t now_ms)
         return (struct activity){.state = "idle", .since_ms = open->opened_ms};
     const uint64_t age_ms = age_at(now_ms, closed->closed_ms);
     const uint32_t n_lost = workers.of[WORKER_LOST];
-    /* A recent round may be that of a worker that is not watched, or that connects for each push. */
+    const bool are_all_watched =
+        part->n_pushers < TRACED_WORKERS || part->n_pushers == part->rules.world_size;
+    /* A recent round may be that of a worker that connects for each push. */
     const bool are_all_gone =
-        n_lost + workers.of[WORKER_LEFT] == part->n_pushers && age_ms > WAIT_MS;
+        are_all_watched && n_lost + workers.of[WORKER_LEFT] == part->n_pushers && age_ms > WAIT_MS;
     const uint64_t silent_ms =
         are_all_gone && n_lost > 0 ? age_ms : unusual_silence_ms(part, closed->closed_ms, now_ms);
     const bool has_workers = !awaits_return && !are_all_gone && silent_ms == 0;

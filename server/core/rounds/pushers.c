@@ -3,11 +3,19 @@
 #include <string.h>
 
 #include "core/rounds/memory.h"
+#include "core/rounds/seats.h"
 #include "core/state.h"
 
 constexpr uint64_t RATE_MS = 3000; /* a worker's rate covers this time, or up to twice as much */
 constexpr uint64_t WAIT_PERIOD_MS = 1000;
 constexpr uint64_t FORGOTTEN_MS = 600000; /* after this silence, a worker gives up its place */
+
+static bool may_be_forgotten(const struct part *part, const struct pusher *pusher, uint64_t now_ms)
+{
+    const struct seat *seat = seat_of(part, pusher->worker);
+    return (seat != nullptr && seat->state == SEAT_LEFT) ||
+           left_of(now_ms, pusher->heard_ms) >= FORGOTTEN_MS;
+}
 
 /* Returns TRACED_WORKERS if there is no room for a new worker. */
 static uint32_t find_or_add(struct part *part, uint32_t worker, uint64_t now_ms)
@@ -23,7 +31,7 @@ static uint32_t find_or_add(struct part *part, uint32_t worker, uint64_t now_ms)
     }
     if (part->n_pushers < part_traced_workers(part))
         place = part->n_pushers++;
-    else if (left_of(now_ms, part->pushers[place].heard_ms) < FORGOTTEN_MS)
+    else if (!may_be_forgotten(part, &part->pushers[place], now_ms))
         return TRACED_WORKERS;
     part->pushers[place] = (struct pusher){.worker = worker, .heard_ms = part->created_ms};
     return place;

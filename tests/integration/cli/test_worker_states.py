@@ -96,7 +96,17 @@ class Workers(Base):
         for worker in range(1000):
             self.push(client, worker, {})
         assert len(self.workers()) == 256
-        assert "... and 256 more workers" in self.output("status", self.job)
+        said = self.output("status", self.job)
+        assert "workers: 256 active, of the 256 that the server watches\n" in said
+        assert "... and 256 more workers" in said
+
+    def test_a_worker_that_has_left_gives_its_place_to_a_new_one(self):
+        with gradfold.connect(address_of(self.server)) as first:
+            first.create_job(self.job, LIKE, 1000, quorum=1, initial=LIKE)
+            for worker in range(256):
+                self.push(first, worker, {})
+        self.push(self.client(), 700)
+        assert self.workers()[700] == "active"
 
     def test_a_worker_is_as_many_versions_behind_as_were_made_since_its_pull(self):
         slow, fast = self.client(), self.client()

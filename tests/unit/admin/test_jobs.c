@@ -309,6 +309,21 @@ static void a_long_gone_worker_gives_its_place_to_a_new_one(void **state)
     assert_int_equal(last_listed_worker(f), 700);
 }
 
+static void workers_that_are_not_watched_may_still_compute(void **state)
+{
+    struct fixture *f = *state;
+    create_asynchronous(f);
+    for (uint32_t worker = 0; worker <= TRACED_WORKERS; worker++) {
+        push(f, worker, worker, true);
+        rig_forget(&f->rig);
+    }
+    rig_lose(&f->rig, 0);
+    rig_advance(&f->rig, 5000);
+    expect_state(f, "running");
+    rig_advance(&f->rig, 60000);
+    expect_state(f, "no workers");
+}
+
 static void closed_rounds_stay_until_they_are_retired(void **state)
 {
     struct fixture *f = *state;
@@ -458,6 +473,7 @@ int main(void)
         JOBS_TEST(a_silent_job_has_no_workers),
         JOBS_TEST(each_worker_has_its_own_rate_until_it_freezes),
         JOBS_TEST(a_long_gone_worker_gives_its_place_to_a_new_one),
+        JOBS_TEST(workers_that_are_not_watched_may_still_compute),
         JOBS_TEST(closed_rounds_stay_until_they_are_retired),
         cmocka_unit_test(any_bytes_in_a_name_give_valid_json),
         JOBS_TEST(as_many_nodes_as_possible),
