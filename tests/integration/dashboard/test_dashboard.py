@@ -478,11 +478,15 @@ class Dashboard(unittest.TestCase):
         self.browser.run("return turn = turn.then(update)")
 
     def memory(self):
-        """Returns the numbers of DOM nodes and listeners, and the bytes of the JavaScript heap: the
-        least after each of four updates, because the browser frees some things later."""
+        """Returns the numbers of DOM nodes and listeners, and the bytes of the JavaScript heap,
+        after four updates. Each is the least of three, because the browser frees things late."""
         sizes = []
         for _ in range(4):
             self.browser.run("return turn = turn.then(update)")
+            self.assertLessEqual(self.browser.run("return view.rounds.length"), 2000)
+        for _ in range(3):
+            # Thinning leaves between 800 and 2,000 rounds, which are most of the heap.
+            self.browser.run("view.rounds = view.rounds.slice(-500); view.drawCharts()")
             self.browser.devtools("HeapProfiler.collectGarbage")
             metrics = self.browser.devtools("Performance.getMetrics")["metrics"]
             values = {metric["name"]: metric["value"] for metric in metrics}
@@ -493,8 +497,7 @@ class Dashboard(unittest.TestCase):
     def test_dashboard_can_stay_open(self):
         self.open("digits", text="loss")
         self.browser.devtools("Performance.enable")
-        # The heap halves whenever the page drops old rounds. Stop the page's polling, so that this
-        # never happens unseen between two samples.
+        # Stop the page's polling, which would add rounds during a sample.
         self.browser.run("return new Promise((resolve) => { window.poll = resolve; })")
         self.make_rounds(most=1 << 30)
         early = self.memory()
