@@ -535,13 +535,14 @@ class JobView {
   }
 
   /* Gives each worker the norm of its whole gradient. The shares keep different rounds, so the last
-   * norm of a share stands for one that it has not kept. */
+   * norm of a share stands for one that it has not kept. An unknown norm is undefined, because
+   * null means NaN. */
   joinNorms(rounds, nShares) {
     for (const round of rounds.toSorted((a, b) => a.round - b.round || b.number - a.number))
       for (const entry of round.workers.filter(({norm}) => norm !== null)) {
         const norms = this.shareNorms.get(entry.worker) ?? new Map();
         this.shareNorms.set(entry.worker, norms.set(round.number, entry.norm));
-        entry.norm = norms.size >= nShares ? Math.hypot(...norms.values()) : null;
+        entry.norm = norms.size >= nShares ? Math.hypot(...norms.values()) : undefined;
       }
   }
 
@@ -700,7 +701,8 @@ class JobView {
 
   /* Of fast rounds, only some have norms. */
   drawWorkerNorms(rounds) {
-    const recent = rounds.slice(-LANE_ROUNDS).flatMap((round) => round.workers);
+    const recent = rounds.slice(-LANE_ROUNDS).flatMap((round) => round.workers)
+      .filter(({norm}) => norm !== undefined);
     const norms = new Map(recent.map(({worker, norm}) => [worker, norm])); // the last of each
     const usual = median([...norms.values()]);
     const isOdd = (worker) => norms.get(worker) > 3 * usual || norms.get(worker) < usual / 3;

@@ -135,6 +135,18 @@ def test_asynchronous_sgd_is_healthy_until_a_worker_is_killed(page, client):
     assert page.all(".jobs strong") == ["job"]
 
 
+def test_a_worker_with_a_norm_of_only_one_share_is_not_marked_as_odd(page, client):
+    client.create_job("job", LIKE, 2)
+    for worker in range(2):
+        client.push("job", 0, worker, 0, ONES, final=True)
+    page.open("job", "grey: each worker")
+    page.run("""
+        const other = {round: 0, number: 1, workers: [{worker: 0, norm: 1}]};
+        view.joinNorms([other, ...view.rounds], 2);
+        view.drawCharts();""")
+    assert "worker 1" not in page.text("[data-is=health]")
+
+
 def worker_rows(page):
     return [row.split("\t") for row in page.all(".workers tbody tr")]
 
