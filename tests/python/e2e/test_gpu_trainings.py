@@ -104,7 +104,7 @@ def train(recipe, is_deterministic, job, fatal_step=None, meeting=None):
     def after_step(count):
         if meeting:
             Path(meeting, str(fatal_step)).touch()
-            wait_until(lambda: len(os.listdir(meeting)) == 2, "the other worker", 60 * SCALE)
+            wait_until(lambda: len(os.listdir(meeting)) >= 2, "the other worker", 60 * SCALE)
         if fatal_step and count >= fatal_step:
             os.kill(os.getpid(), signal.SIGKILL)
 
@@ -134,7 +134,9 @@ def test_a_sound_training_continues_after_kills(recipe, kernels, address, name, 
         return threads.submit(gpus.call, train, recipe, is_deterministic, *arguments, **variables)
 
     with concurrent.futures.ThreadPoolExecutor(2) as threads:
-        for worker in [start(name, step, tmp_path) for step in FATAL_STEPS]:
+        workers = [start(name, step, tmp_path) for step in FATAL_STEPS]
+        for worker in concurrent.futures.as_completed(workers):
+            (tmp_path / "ended").touch()  # nobody waits for a worker that has failed early
             if not str(worker.exception()).startswith("the exit status is -9"):
                 pytest.fail(f"the worker was not killed, and has returned {worker.result()}")
         continued = start(name)
