@@ -75,7 +75,7 @@ void held_write_summary(struct text *out, const struct part *part,
     struct error damage;
     text_number(out, "weights_bytes", part->grads_bytes + rows.weights_bytes);
     write_optimizers(out, part);
-    if (part->n_id_tables > 0) {
+    if (rows.capacity > 0) {
         text_number(out, "stored_rows", rows.stored);
         text_number(out, "capacity", rows.capacity);
     }

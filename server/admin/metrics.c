@@ -429,8 +429,8 @@ static void read_figures(const struct core *core, const struct job *job,
     set_figure(figures, JOB_STALLED, activity.silent_ms / 1000);
     set_figure(figures, JOB_MEMORY, core_memory_held(core, job));
     figures->optimizer_kinds = open->part->optimizer_kinds;
-    if (open->part->n_id_tables > 0) {
-        const struct rows_in_use rows = id_tables_count(open->part);
+    const struct rows_in_use rows = id_tables_count(open->part);
+    if (rows.capacity > 0) {
         set_figure(figures, JOB_STORED_ROWS, rows.stored);
         set_figure(figures, JOB_FULLEST_TABLE, rows.fullest_percent);
     }

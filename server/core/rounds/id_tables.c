@@ -172,10 +172,12 @@ struct rows_in_use id_tables_count(const struct part *part)
     for (uint32_t i = 0; i < part->n_id_tables; i++) {
         const struct id_table *table = &part->id_tables[i];
         const uint64_t stored = table->stored, capacity = id_table_capacity(part, table);
+        rows.weights_bytes += stored * row_bytes(part, table, ARRAY_WEIGHTS);
+        if (part->tape.nodes[table->node].auxiliary) /* such as a library's own counters */
+            continue;
         rows.stored += stored;
         rows.capacity += least(part->held[table->node].capacity,
                                ID_INDEX_ROWS_MAX * most(part->spread.servers, 1));
-        rows.weights_bytes += stored * row_bytes(part, table, ARRAY_WEIGHTS);
         rows.fullest_percent = most(rows.fullest_percent, stored * 100 / capacity);
     }
     return rows;

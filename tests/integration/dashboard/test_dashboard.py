@@ -240,7 +240,8 @@ class Dashboard(unittest.TestCase):
             text=True,
             check=True,
         ).stdout
-        self.assertRegex(said, r"(?m)^silent .* no workers for .*$")
+        # "yet": another test has restarted the server.
+        self.assertRegex(said, r"(?m)^silent .* no workers (for .*|yet)$")
 
     def test_new_job_waits_for_its_workers_and_then_for_a_push(self):
         conn = self.server.connect()

@@ -7,6 +7,7 @@ from unittest import mock
 
 import pytest
 from ranks import torch
+from safetensors.torch import load_file
 from test_server_optimizer import in_threads, wrap  # noqa: F401
 from torch import nn
 from torch.optim import SGD, Adagrad, AdamW
@@ -143,6 +144,31 @@ def test_a_further_job_begins_with_the_trained_rows(wrap, client, name):
     trained = tables(ids)
     ServerOptimizer(AdamW(tables.parameters()), tables, f"{name}-further", client=client)
     torch.testing.assert_close(tables(ids), trained)
+
+
+def test_the_job_has_the_names_of_the_model_and_counts_only_its_tables(
+    wrap, address, name, tmp_path
+):
+    def build():
+        tables = ServerEmbeddings({"user/id é": 2}, capacity=100)
+        return nn.ModuleDict({"tables": tables, "head/1": nn.Linear(2, 1)})
+
+    def ctl(*words):
+        return subprocess.check_output(["gradfoldctl", *words, "--server", address], text=True)
+
+    def outputs_of(model):
+        return model["head/1"](model["tables"]({"user/id é": IDS})["user/id é"])
+
+    model, path = build(), tmp_path / "model.safetensors"
+    optimizer = wrap(model, SGD(model.parameters(), 0.1))
+    outputs_of(model).sum().backward()
+    optimizer.step()
+    assert "; 6 of 100 rows in use" in ctl("status", name)
+    for options in [], ["--weights-only"]:
+        ctl("export", "--force", *options, name, path)
+        load_export(served := build(), path)
+        assert torch.equal(outputs_of(served), outputs_of(model))
+    assert {"head/1.weight", "tables.user/id é.ids"} <= load_file(path).keys()
 
 
 def test_misuse_is_refused(wrap):

@@ -76,6 +76,8 @@ class Node:
     # The `LeafType.library` of the array or the bfloat16 that the node was made from
     _library: str | None = field(default=None, init=False, compare=False, repr=False)
     _device: Any = field(default=None, init=False, compare=False, repr=False)  # None: the host
+    # What the user calls the node, if `name` cannot express that
+    _given_name: str | None = field(default=None, init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         shape = tuple(None if n is None else int(n) for n in self.shape)
@@ -233,8 +235,9 @@ def nodes_of(nodes: Tree) -> tuple[tuple[Node, ...], Structure | None]:
 def given_names(nodes: tuple[Node, ...], structure: Structure | None) -> CData:
     """Returns gf_job_args.given_names for a result of `nodes_of()`."""
     if structure is None:
-        return ffi.NULL
-    given = (".".join(map(str, path)) for path in trees.paths(structure))
+        given = [node._given_name or node.name for node in nodes]
+    else:
+        given = [".".join(map(str, path)) for path in trees.paths(structure)]
     names = {node.name: name for node, name in zip(nodes, given) if name != node.name}
     if not names:
         return ffi.NULL

@@ -108,8 +108,11 @@ def load_export(model: nn.Module, path: str | os.PathLike[str]) -> None:
     with safetensors.safe_open(path, "pt") as file:
         job = (file.metadata() or {}).get("job", "{}")
         own = "gradfold.checksum", "gradfold.steps", "gradfold.steps.ids"
-        keys = [key for key in file.keys() if "/" not in key and key not in own]  # "/": a state
-        saved = {key: file.get_tensor(key) for key in keys}
+        # A whole export has the nodes' names, and marks an optimizer's state with "/". A file of
+        # --weights-only has the model's names, which can contain any character.
+        has_state = "nodes" in json.loads(job)
+        keys = [key for key in file.keys() if key not in own and not (has_state and "/" in key)]
+        saved = {model_nodes.node_name(key): file.get_tensor(key) for key in keys}
     tensors = nodes.weights | nodes.buffers()
     if mismatch := _mismatch(nodes, tensors, saved):
         raise ValueError(f"cannot load '{path}': {mismatch}. Build the model as for its training")

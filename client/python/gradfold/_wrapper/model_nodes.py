@@ -11,8 +11,7 @@ from gradfold._wrapper.embeddings import ServerEmbeddings, Tensors
 
 
 def node_name(path: str) -> str:
-    """A compiled model gets the names of the plain one. Other characters become `-` and a code."""
-    path = ".".join(part for part in path.split(".") if part not in ("", "_orig_mod"))
+    """Characters that a node's name cannot have become `-` and a code."""
     return re.sub(r"[^A-Za-z0-9._-]", lambda match: f"-{ord(match[0]):x}", path)
 
 
@@ -38,28 +37,37 @@ class ModelNodes:
     Attributes:
         weights: By the name of the node, including frozen weights.
         tables: For each ServerEmbeddings, the names of the nodes by those of its tables.
+        given_names: For the name of each node, the name that the plain model has for it.
     """
 
     def __init__(self, model: nn.Module) -> None:
         if not isinstance(model, nn.Module):
             raise TypeError(f"model must be a torch.nn.Module, not {type(model).__name__}")
         self._model = model
+        self.given_names: dict[str, str] = {}
         self.tables = {
-            module: {table: node_name(f"{path}.{table}") for table in module.tables}
+            module: {table: self._add_name(f"{path}.{table}") for table in module.tables}
             for path, module in model.named_modules()
             if isinstance(module, ServerEmbeddings)
         }
         placeholders = {module.placeholder for module in self.tables}
         self.weights: Tensors = {
-            node_name(path): weight
+            self._add_name(path): weight
             for path, weight in model.named_parameters()
             if _can_be_held(weight) and weight not in placeholders
         }
         self._buffer_paths = {
-            node_name(path): path
+            self._add_name(path): path
             for path, buffer in saved_buffers(model).items()
             if _can_be_held(buffer)
         }
+
+    def _add_name(self, path: str) -> str:
+        """Returns the node's name. A compiled model gets the names of the plain one."""
+        path = ".".join(part for part in path.split(".") if part not in ("", "_orig_mod"))
+        name = node_name(path)
+        self.given_names[name] = path
+        return name
 
     def buffers(self) -> Tensors:
         """Looks the buffers up again, because a forward pass may assign a new tensor to one."""

@@ -227,6 +227,8 @@ class ServerOptimizer(torch.optim.Optimizer):
                 shape = None, module.tables[table]
                 options: dict[str, Any] = {"capacity": module.capacity, "init": module.init}
                 nodes.append(Node(name, shape, dtype, optimizer=optimizers[name], **options))
+        for node in nodes:
+            object.__setattr__(node, "_given_name", self._nodes.given_names[node.name])
         return nodes
 
     def _optimizers(self, of_groups: list[optim.Optimizer]) -> dict[str, optim.Optimizer]:
