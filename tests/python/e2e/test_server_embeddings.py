@@ -159,13 +159,14 @@ def test_the_job_has_the_names_of_the_model_and_counts_only_its_tables(
     def outputs_of(model):
         return model["head/1"](model["tables"]({"user/id é": IDS})["user/id é"])
 
-    model, path = build(), tmp_path / "model.safetensors"
+    model = build()
     optimizer = wrap(model, SGD(model.parameters(), 0.1))
     outputs_of(model).sum().backward()
     optimizer.step()
     assert "; 6 of 100 rows in use" in ctl("status", name)
     for options in [], ["--weights-only"]:
-        ctl("export", "--force", *options, name, path)
+        path = tmp_path / f"{len(options)}.safetensors"
+        ctl("export", *options, name, path)
         load_export(served := build(), path)
         assert torch.equal(outputs_of(served), outputs_of(model))
     assert {"head/1.weight", "tables.user/id é.ids"} <= load_file(path).keys()
