@@ -186,7 +186,10 @@ class Exports(Case):
         tensors, metadata = self.read()
         del metadata["arrays"]  # the library sorts the tensors by name
         renamed = {"q": tensors["q"], "key": tensors["k"], "v": tensors["v"]}
-        for edited, reason in (renamed, "'k' is missing"), (tensors | renamed, "'key' is no node"):
+        for edited, reason in (
+            (renamed, "'k' is missing"),
+            (tensors | renamed, "'key' is not a node"),
+        ):
             safetensors_numpy.save_file(edited, self.path("b"), metadata)
             assert reason in self.error("import", self.new, "b", status=FILE)
         tensors["k"] = model["k"] = np.arange(6, dtype="f4").reshape(3, 2)

@@ -139,7 +139,7 @@ class Loading(WeightsCase):
             ([node(F32, [2], requires_grad=False)], {}, "frozen"),
             ([node(F32, [], rows=1)], {}, "dimension"),
             ([node(F32, [2])], {"non_finite": wire.PROPAGATE}, "rejects NaN"),
-            ([node(F32, [2], rows=1)], {"holds_weights": False}, "initial weights"),
+            ([node(F32, [2], rows=1)], {"holds_weights": False}, "a job that holds weights"),
         ]:
             spec = self.spec(nodes, **{"holds_weights": True, **fields})
             self.expect(self.conn.call("create_job", spec=spec), INVALID_ARGUMENT, word)

@@ -280,7 +280,7 @@ def test_a_table_is_full_above_its_capacity_until_it_grows(servers, pool, name):
     assert "90,000 of 90,000 rows in use" in said
     rows = [int(n.replace(",", "")) for n in re.findall(r"and ([\d,]+) rows, at version 1", said)]
     assert len(rows) == 3 and sum(rows) == 90_000 and max(rows) < 31_000
-    with pytest.raises(gradfold.ResourceExhausted, match="90000. A call that creates this job"):
+    with pytest.raises(gradfold.ResourceExhausted, match="90000. To enlarge the table"):
         push(0, 90_000, 100_000)
     job = create(100_000, 2)
     assert push(1, 90_000, 100_000).values.tolist() == [1] * 100_000
