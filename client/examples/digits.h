@@ -27,17 +27,18 @@ static bool load_images(const char *path)
     FILE *file = fopen(path, "r");
     if (file == NULL)
         return false;
-    int count = 0;
-    for (int i = 0; i < IMAGES; i++) {
-        for (int j = 0; j < INPUTS - 1; j++) {
-            count += fscanf(file, "%f,", &images[i][j]);
+    bool is_read = true;
+    for (int i = 0; i < IMAGES && is_read; i++) {
+        for (int j = 0; j < INPUTS - 1 && is_read; j++) {
+            is_read = fscanf(file, "%f,", &images[i][j]) == 1;
             images[i][j] /= 16;
         }
         images[i][INPUTS - 1] = 1;
-        count += fscanf(file, "%d", &labels[i]) == 1 && labels[i] >= 0 && labels[i] < CLASSES;
+        if (is_read)
+            is_read = fscanf(file, "%d", &labels[i]) == 1 && labels[i] >= 0 && labels[i] < CLASSES;
     }
     fclose(file);
-    return count == IMAGES * INPUTS;
+    return is_read;
 }
 
 /* Turns the digits' scores into probabilities, and returns the likeliest digit. */

@@ -10,12 +10,10 @@
 #include <poll.h>
 #include <stdlib.h>
 
-enum {
-    WORKERS = 2,
-    STEPS = 100,
-    PIXELS = INPUTS - 1,
-    TEST_IMAGES = IMAGES - TRAINING_IMAGES
-};
+constexpr uint32_t WORKERS = 2;
+constexpr uint64_t STEPS = 100;
+constexpr int PIXELS = INPUTS - 1;
+constexpr size_t TEST_IMAGES = IMAGES - TRAINING_IMAGES;
 
 static gf_client *client;
 static gf_error error;
@@ -32,10 +30,11 @@ static void check(gf_code code)
 
 static void create_job(void)
 {
+    const uint64_t shape[] = {0, CLASSES}; /* 0 rows: the table takes raw ids */
     const gf_node table = {.name = "pixels",
-                           .dtype = GF_F32,
-                           .shape = (const uint64_t[]){0, CLASSES}, /* 0 rows: it takes raw ids */
+                           .shape = shape,
                            .ndim = 2,
+                           .dtype = GF_F32,
                            .rows = (uint64_t)BATCH * PIXELS,
                            .capacity = 1000000};
     const gf_optimizer adagrad = {.kind = GF_ADAGRAD, .lr = 0.1, .eps = 1e-8};
