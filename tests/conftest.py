@@ -1,5 +1,6 @@
 """Makes the tests and their subprocesses use the Python sources of this tree, and one C build."""
 
+import collections
 import multiprocessing
 import os
 import resource
@@ -13,6 +14,7 @@ from harness import BUILD, ROOT
 MIN_OPEN_FILES = 4096  # a test opens 1,000 connections
 # All tests in these directories have the marker `ci`.
 DIRECTORIES_IN_CI = ("tests/integration/upgrade/", "tests/lint/")
+SAMPLE_STRIDE = 5  # shares no factor with the usual lengths of parameter lists, so each one varies
 
 
 def prepend(variable, *directories):
@@ -39,7 +41,12 @@ def pytest_configure():
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects
 def pytest_collection_modifyitems(items: list) -> None:
+    cases = collections.Counter()  # of each sampled test, so far
     for item in items:
+        if item.get_closest_marker("sampled"):
+            if cases[item.function] % SAMPLE_STRIDE != 0:
+                item.add_marker(pytest.mark.exhaustive)
+            cases[item.function] += 1
         if item.nodeid.startswith(DIRECTORIES_IN_CI):
             item.add_marker(pytest.mark.ci)
 

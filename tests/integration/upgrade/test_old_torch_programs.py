@@ -102,6 +102,7 @@ def test_the_script_with_steps_lowers_its_loss(printed, run, tmp_path):
 @pytest.mark.parametrize(
     "words", ["accuracy {evaluate(model)", "steps.map(", "AveragedModel", "GradScaler"]
 )
+@pytest.mark.sampled
 def test_an_excerpt_with_steps_trains(printed, run, words):
     assert last_number(run(steps_program(printed, printed("docs/pytorch.md", words)))) > LEARNED
 

@@ -29,6 +29,7 @@ def continue_job(folder, kind, variables):
 
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize("kind", ["steps", "text", "images", "local"])
+@pytest.mark.sampled
 def test_a_training_ends_as_in_its_release(stored, kind, source):
     with offered(stored, kind, source) as variables:
         worker = fork(continue_job, stored, kind, variables)

@@ -53,6 +53,7 @@ def test_the_example_reads_the_mean_of_all_workers(client, name, running, addres
 
 
 @pytest.mark.parametrize("target", ["tensorboard", "wandb"])
+@pytest.mark.sampled
 def test_curves_are_copied(client, name, running, tmp_path, target):
     pytest.importorskip(target)
     log_curve(client, name)

@@ -483,6 +483,7 @@ def lose_the_assignment(_, moment):
     return seen
 
 
+@pytest.mark.slow
 def test_after_a_takeover_a_guess_is_discarded_and_only_the_programs_thread_reads_the_state():
     """The worker learns of the takeover within a few micro-batches, not always in a thread."""
     seen = sum((call(lose_the_assignment, (4, index)) for index in range(4)), collections.Counter())

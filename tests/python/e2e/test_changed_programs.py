@@ -110,6 +110,7 @@ FAILURES = {
 
 
 @pytest.mark.parametrize("ending", SUCCESSES)
+@pytest.mark.sampled
 def test_each_usual_way_to_succeed_counts(project, ending):
     project.write(train=SUCCESSES[ending])
     assert project.run() == "weight 1.0"
@@ -117,6 +118,7 @@ def test_each_usual_way_to_succeed_counts(project, ending):
 
 
 @pytest.mark.parametrize("ending", FAILURES)
+@pytest.mark.sampled
 def test_the_code_that_saves_can_be_repaired(project, ending):
     project.write(train=FAILURES[ending])
     assert project.run().startswith("failed")

@@ -215,6 +215,7 @@ def test_a_new_process_continues_the_plain_training(kind, in_new_process, addres
         ("hidden", "contiguous", "channels_last"),
     ],
 )
+@pytest.mark.sampled
 def test_machines_may_use_different_memory_formats(
     kind, first, second, in_new_process, address, name
 ):

@@ -90,6 +90,7 @@ def replay(folder):
 
 
 @pytest.mark.parametrize("quorum", [1, 3])
+@pytest.mark.sampled
 def test_each_sum_is_applied_once_although_every_process_is_killed(tmp_path, quorum):
     with gradfold.testing.server() as server, Training(tmp_path, server.address, quorum) as job:
         (tmp_path / "limit").write_text("0")

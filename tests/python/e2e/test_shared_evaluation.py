@@ -97,6 +97,7 @@ def test_the_metrics_survive_a_server_that_fails_in_an_evaluation(tmp_path, team
 
 
 @pytest.mark.parametrize("variant", ["loader", "list"])
+@pytest.mark.sampled
 def test_steps_share_a_validation_that_steers_the_training(team, variant):
     two = team(scripts.with_steps, 2, variant=variant)
     assert two.result() == team(scripts.with_steps, 1, variant=variant).result()
@@ -112,6 +113,7 @@ def test_steps_share_a_validation_that_steers_the_training(team, variant):
         ("a further call on one worker", None),
     ],
 )
+@pytest.mark.sampled
 def test_steps_get_the_right_results_where_sharing_would_give_wrong_ones(team, variant, reason):
     two = team(scripts.with_steps, 2, variant=variant)
     assert two.result() == team(scripts.with_steps, 1, variant=variant).result()

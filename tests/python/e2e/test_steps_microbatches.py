@@ -108,6 +108,7 @@ def assert_same_training(found, expected):
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 6, 7])
+@pytest.mark.sampled
 def test_the_model_the_losses_and_the_metrics_are_those_of_the_plain_loop(monkeypatch, count):
     monkeypatch.setenv("GRADFOLD_MICROBATCHES", str(count))
     found = train("job")

@@ -59,7 +59,7 @@ def rows(slow, exhaustive):
 
 @pytest.mark.parametrize(
     "row",
-    [pytest.param("ddp cpu 2x1", marks=[pytest.mark.slow, pytest.mark.ci])]
+    [pytest.param("ddp cpu 2x1", marks=pytest.mark.slow)]
     + rows(
         ["fsdp2 cuda 1x2"],
         ["ddp cpu 1x3", "fsdp2 cpu 2x1", "hsdp cpu 2x2", "ddp cuda 2x1", "fsdp2 cuda 2x2"],

@@ -208,6 +208,7 @@ def test_a_model_with_derived_weights_trains_and_resumes(run, name, kind):
 
 
 @pytest.mark.parametrize("kind", scripts.WITH_HISTORY)
+@pytest.mark.sampled
 def test_an_array_that_depends_on_earlier_batches_is_refused(run, name, kind):
     if "spectral_norm" in kind:
         run(name, arrays=[kind], refused="cannot make this Trainer an elastic worker")

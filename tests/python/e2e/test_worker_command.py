@@ -166,6 +166,7 @@ print("publishes")
 
 
 @pytest.mark.parametrize("ending, status", [("pass", 0), ("loop.finish()", 0), ("loop.leave()", 1)])
+@pytest.mark.sampled
 def test_the_status_says_whether_an_own_loop_has_finished(start, ending, status):
     script = OWN_LOOP.replace("10**6", "3").replace('print("done", step + 1, flush=True)', ending)
     assert start("python", "-c", script).status() == status
@@ -402,6 +403,7 @@ def test_a_program_in_c_that_finishes_gives_status_0(start):
 
 
 @pytest.mark.parametrize("kind", [mounts.NFS, mounts.FUSE])
+@pytest.mark.sampled
 def test_a_remote_home_becomes_the_checkpoint_folder(start, tmp_path, kind):
     mount = mounts.imitate(tmp_path / "home", kind)
     words = "python", "-c", OWN_LOOP.replace("10**6", "3")
@@ -448,6 +450,7 @@ def test_a_slow_folder_does_not_hold_back_the_upload_of_leave(
     ],
     ids=["no room", "room for two files", "refused upload", "no deletion"],
 )
+@pytest.mark.sampled
 def test_a_folder_keeps_the_job_or_says_that_it_cannot(start, tmp_path, fault, status, message):
     mount = mounts.imitate(tmp_path / "bucket", mounts.FUSE, **fault)
     script = OWN_LOOP.replace("zeros(1)}", 'zeros(1), "large": numpy.zeros(12_000)}')

@@ -73,6 +73,7 @@ def test_an_older_pytorch_is_refused(monkeypatch):
         gradfold.distributed.register()
 
 
+@pytest.mark.slow
 def test_steps_refuses_an_older_pytorch_at_its_import():
     program = "import torch; torch.__version__ = '2.7.1+cu126'; from gradfold.torch import Steps"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)

@@ -141,6 +141,7 @@ def begin(job, library, options):
     ],
     ids=["adds", "derives once", "removes"],
 )
+@pytest.mark.sampled
 def test_options_with_their_defaults_do_not_strand_a_job(undisturbed, name, first, second):
     begin(name, first, {})
     first_step, weights = train(name, second, {})
@@ -158,6 +159,7 @@ SET_OPTIONS = {
 
 
 @pytest.mark.parametrize("line", [*SET_OPTIONS, "new_size=7"])
+@pytest.mark.sampled
 def test_a_worker_that_sets_a_new_option_is_refused(undisturbed, name, line):
     begin(name, OLD, {})
     with pytest.raises(gradfold.AlreadyExists) as refusal:
@@ -168,6 +170,7 @@ def test_a_worker_that_sets_a_new_option_is_refused(undisturbed, name, line):
 
 
 @pytest.mark.parametrize("line", SET_OPTIONS)
+@pytest.mark.sampled
 def test_a_worker_that_lacks_an_option_which_the_job_has_set_is_refused(undisturbed, name, line):
     library = OLD | {kind: NEW[kind] for kind in SET_OPTIONS[line]}
     begin(name, library, SET_OPTIONS[line])
@@ -194,6 +197,7 @@ def with_rope(**entries):
         (with_rope(truncate=False), with_rope(), "model.config.rope_parameters"),
     ],
 )
+@pytest.mark.sampled
 def test_an_option_that_both_versions_know_must_be_equal(undisturbed, name, first, second, key):
     begin(name, OLD, first)
     with pytest.raises(gradfold.AlreadyExists) as refusal:

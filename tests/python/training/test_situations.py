@@ -86,6 +86,7 @@ def meets(outcome, expected):
         if outcomes[loop] not in (NO_STEPS, NO_TRAINER)
     ],
 )
+@pytest.mark.sampled
 def test_a_script_is_trained_rightly_or_told_what_is_wrong(
     tmp_path, address, name, situation, loop
 ):

@@ -72,6 +72,7 @@ def train(name, is_second, dropout=0, bfloat16=False, threads=1, smoothing=0, fa
     ],
     ids=str,
 )
+@pytest.mark.sampled
 def test_a_restart_after_a_leave(address, name, monkeypatch, request, both, second, is_sound):
     monkeypatch.setenv("GRADFOLD_SERVER", address)
     request.addfinalizer(functools.partial(torch.set_num_threads, torch.get_num_threads()))
