@@ -48,3 +48,19 @@ def test_two_workers_fit_a_line(release, printed, run):
 def test_the_programs_of_a_guide_print_its_output(release, run, page):
     programs = [text for text in blocks(release / page, "python") if "# train.py" not in text]
     assert "".join(map(run, programs)) == blocks(release / page, "text")[0]
+
+
+@releases_from([0, 20])
+def test_the_model_of_the_readme_learns_its_table(release, printed, run):
+    pytest.importorskip("torch")
+    assert float(run(printed("README.md", "ServerEmbeddings")).split()[-1]) < 0.01
+
+
+@pytest.mark.exhaustive
+@releases_from([0, 20])
+def test_a_wrapped_optimizer_trains_a_model_that_is_served(release, printed, run):
+    pytest.importorskip("torch")
+    run(printed("docs/optimizer.md", "# wrapped.py"))
+    export = printed("docs/optimizer.md", "gradfoldctl export", "sh").splitlines()[-1]
+    subprocess.run(export.split(), check=True)
+    assert run(printed("docs/optimizer.md", "# serve.py")) == "3.0\n"
