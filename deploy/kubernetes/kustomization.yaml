@@ -20,7 +20,7 @@ resources:
   # - monitor.yaml # if the cluster has the Prometheus operator
 # components: [pool] # several servers: pool/kustomization.yaml has their number
 images:
-  - {name: gradfoldd, newName: gradfoldd, newTag: 0.19.0}
+  - {name: gradfoldd, newName: gradfoldd, newTag: 0.20.0}
 configMapGenerator:
   - name: gradfold-workers
     literals:

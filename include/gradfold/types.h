@@ -13,7 +13,7 @@
 #endif
 
 #define GF_VERSION_MAJOR 0
-#define GF_VERSION_MINOR 19
+#define GF_VERSION_MINOR 20
 #define GF_VERSION_PATCH 0
 
 #ifdef __cplusplus

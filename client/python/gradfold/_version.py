@@ -1,3 +1,3 @@
 """The version of this package and of the C library that it needs."""
 
-VERSION = "0.19.0"
+VERSION = "0.20.0"
