@@ -141,9 +141,7 @@ def show_elastic_workers(cluster: Cluster, programs: Path) -> None:
 
     results = {f"worker {name}": line for name, line in training.results().items()}
     results["one undisturbed worker"] = undisturbed.results()["A"]
-    for who, line in results.items():
-        print(f"  {who:>22}: {line}")
-    check_identical([line.split()[-1] for line in results.values()])
+    check_identical(results)
 
 
 if __name__ == "__main__":

@@ -162,9 +162,7 @@ def show_fine_tuning(cluster: Cluster) -> None:
         "machine B": survivor.last_line("weights "),
         "one undisturbed machine": undisturbed.last_line("weights "),
     }
-    for who, weights in results.items():
-        print(f"  {who:>23}: {weights}")
-    check_identical(list(results.values()))
+    check_identical(results)
 
 
 if __name__ == "__main__":

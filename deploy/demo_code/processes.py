@@ -122,8 +122,12 @@ class Cluster:
         self.wait_until(lambda: all(worker.child.poll() == 0 for worker in workers), "the workers")
 
 
-def check_identical(hashes: list[str]) -> None:
-    if len(set(hashes)) != 1:
+def check_identical(results: dict[str, str]) -> None:
+    """Prints each one's result, which is a line that ends with the hash of its weights."""
+    width = max(map(len, results))
+    for who, line in results.items():
+        print(f"  {who:>{width}}: {line}")
+    if len({line.split()[-1] for line in results.values()}) != 1:
         raise DemoError("the weights differ. This is a bug: please report it")
     print("  All weights are bitwise identical.")
 

@@ -40,9 +40,7 @@ def show_table(cluster: Cluster, programs: Path) -> None:
     finished = {f"worker {number}": worker for number, worker in enumerate(workers)}
     finished["an undisturbed run"] = train(cluster, programs, kills_server=False)[0]
     results = {who: worker.output().splitlines()[-1] for who, worker in finished.items()}
-    for who, line in results.items():
-        print(f"  {who:>22}: {line}")
-    check_identical([line.split()[-1] for line in results.values()])
+    check_identical(results)
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ from gradfold._wrapper.embeddings import ServerEmbeddings, Tensors
 
 
 def node_name(path: str) -> str:
-    """Characters that a node's name cannot have become `-` and a code."""
+    """Replaces each character that is not allowed in a node's name by `-` and its hex code."""
     return re.sub(r"[^A-Za-z0-9._-]", lambda match: f"-{ord(match[0]):x}", path)
 
 
@@ -37,7 +37,7 @@ class ModelNodes:
     Attributes:
         weights: By the name of the node, including frozen weights.
         tables: For each ServerEmbeddings, the names of the nodes by those of its tables.
-        given_names: For the name of each node, the name that the plain model has for it.
+        given_names: Maps each node's name to the name of its parameter, buffer or table.
     """
 
     def __init__(self, model: nn.Module) -> None:
