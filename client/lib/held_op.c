@@ -19,7 +19,7 @@ struct held_op {
     uint32_t n;
     unsigned in_flight, pushes_in_flight;
     uint64_t started_ms;
-    void *copies; /* of the push */
+    struct copies *copies; /* of the push */
     struct held_pull pull;
     gf_push_result pushed;
     gf_pull_result pulled;
@@ -200,8 +200,8 @@ static void held_op_free(gf_op *base)
         request_free(share->pull);
     }
     held_pull_free(&op->pull);
+    spread_job_keep_copies(op->job, op->copies);
     spread_job_release(op->job);
-    free(op->copies);
     free(op);
 }
 

@@ -166,8 +166,9 @@ static void list_tensors(const struct division *division, uint32_t share, gf_ten
     }
 }
 
-gf_code held_push_new(gf_client *client, const struct spread_job *job, const gf_push_args *args,
-                      struct request *requests[static SERVERS_MAX], void **copies, gf_error *error)
+gf_code held_push_new(gf_client *client, struct spread_job *job, const gf_push_args *args,
+                      struct request *requests[static SERVERS_MAX], struct copies **copies,
+                      gf_error *error)
 {
     const struct spread_layout *layout = &job->layout;
     const size_t n = args->n_tensors;
@@ -177,15 +178,16 @@ gf_code held_push_new(gf_client *client, const struct spread_job *job, const gf_
         code = check_push(layout, args, error);
     if (code != GF_OK)
         return code;
-    *copies = malloc(bytes_to_copy(layout, args) + 1);
+    *copies = spread_job_take_copies(job, bytes_to_copy(layout, args));
     struct division division = {layout, args,
-                                calloc(n * layout->n_shares + 1, sizeof(struct portion)), *copies};
+                                calloc(n * layout->n_shares + 1, sizeof(struct portion)), nullptr};
     gf_tensor *tensors = malloc(n * sizeof *tensors + (n_dimensions + n + 1) * sizeof(uint64_t));
     if (*copies == nullptr || division.portions == nullptr || tensors == nullptr) {
         free(division.portions);
         free(tensors);
         return refuse_for_memory(error);
     }
+    division.room = (*copies)->data;
     divide_tensors(&division);
     const struct push_options options = {.is_of_program = true, .is_for_share = true};
     for (uint32_t share = 0; share < layout->n_shares && code == GF_OK; share++) {

@@ -6,5 +6,6 @@
 
 /* Sets requests[share], which are not submitted, and *copies, to which they point. The caller frees
  * all that is set, also after an error. */
-gf_code held_push_new(gf_client *client, const struct spread_job *job, const gf_push_args *args,
-                      struct request *requests[static SERVERS_MAX], void **copies, gf_error *error);
+gf_code held_push_new(gf_client *client, struct spread_job *job, const gf_push_args *args,
+                      struct request *requests[static SERVERS_MAX], struct copies **copies,
+                      gf_error *error);
