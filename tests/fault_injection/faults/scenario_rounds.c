@@ -75,10 +75,10 @@ static void small_created(struct rig *rig)
     with(rig, &small);
 }
 
-/* A push has 32 KiB. The job fits, but not all of its 12 pushes at once. */
+/* A push has 32 KiB. The job and that of the audit fit, but not all 12 pushes at once. */
 static void little_memory(struct rig *rig)
 {
-    rig->options.job_bytes = 21 * (32 << 10) + (12 << 10);
+    rig->options.job_bytes = 22 * (32 << 10);
 }
 
 /* -- Pulls -- */
