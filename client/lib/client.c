@@ -46,6 +46,7 @@ static void client_free(gf_client *client)
         link_free(link);
     known_jobs_forget(client, NULL, NULL);
     own_pushes_free(client);
+    free(client->kept_copies);
     free((void *)(uintptr_t)client->options.ca_file);
     free((void *)(uintptr_t)client->options.cert_file);
     free((void *)(uintptr_t)client->options.key_file);

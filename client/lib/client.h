@@ -36,7 +36,8 @@ struct gf_client {
     atomic_uint n_buffers;
     _Atomic uint64_t last_buffer; /* the number of the newest buffer */
     struct spare spares[SPARES_MAX];
-    struct list views;     /* all gf_view that read memory of the server */
+    struct copies *_Atomic kept_copies; /* see lib/held_push.h; or NULL */
+    struct list views;                  /* all gf_view that read memory of the server */
     struct mapping *zeros; /* zeroed memory that views show for sums without contributions */
     struct known_jobs known_jobs;
     struct list earlier_pushes;  /* see lib/own_pushes.h */

@@ -19,7 +19,7 @@ struct held_op {
     uint32_t n;
     unsigned in_flight, pushes_in_flight;
     uint64_t started_ms;
-    struct copies *copies; /* of the push */
+    struct copies *copies; /* of the push, until it has ended */
     struct held_pull pull;
     gf_push_result pushed;
     gf_pull_result pulled;
@@ -91,6 +91,8 @@ static void finish(struct held_op *op)
         }
         own_pushes_watcher.ended(share);
     }
+    held_push_keep_copies(op->base->client, op->copies); /* the watcher may have read them */
+    op->copies = nullptr;
     op_complete(op->base);
 }
 
@@ -200,8 +202,8 @@ static void held_op_free(gf_op *base)
         request_free(share->pull);
     }
     held_pull_free(&op->pull);
-    spread_job_keep_copies(op->job, op->copies);
     spread_job_release(op->job);
+    free(op->copies);
     free(op);
 }
 

@@ -102,6 +102,25 @@ static uint64_t bytes_to_copy(const struct spread_layout *layout, const gf_push_
     return bytes;
 }
 
+/* Returns at least so many bytes, or NULL. */
+static struct copies *take_copies(gf_client *client, size_t bytes)
+{
+    struct copies *copies = atomic_exchange(&client->kept_copies, nullptr);
+    if (copies != nullptr && copies->bytes >= bytes)
+        return copies;
+    free(copies);
+    copies = malloc(sizeof *copies + bytes);
+    if (copies != nullptr)
+        copies->bytes = bytes;
+    return copies;
+}
+
+void held_push_keep_copies(gf_client *client, struct copies *copies)
+{
+    if (copies != nullptr)
+        free(atomic_exchange(&client->kept_copies, copies));
+}
+
 /* The tensor with this index has the ids, and the next one their rows. */
 static void divide_rows(struct division *division, size_t index)
 {
@@ -166,7 +185,7 @@ static void list_tensors(const struct division *division, uint32_t share, gf_ten
     }
 }
 
-gf_code held_push_new(gf_client *client, struct spread_job *job, const gf_push_args *args,
+gf_code held_push_new(gf_client *client, const struct spread_job *job, const gf_push_args *args,
                       struct request *requests[static SERVERS_MAX], struct copies **copies,
                       gf_error *error)
 {
@@ -178,7 +197,7 @@ gf_code held_push_new(gf_client *client, struct spread_job *job, const gf_push_a
         code = check_push(layout, args, error);
     if (code != GF_OK)
         return code;
-    *copies = spread_job_take_copies(job, bytes_to_copy(layout, args));
+    *copies = take_copies(client, bytes_to_copy(layout, args));
     struct division division = {layout, args,
                                 calloc(n * layout->n_shares + 1, sizeof(struct portion)), nullptr};
     gf_tensor *tensors = malloc(n * sizeof *tensors + (n_dimensions + n + 1) * sizeof(uint64_t));

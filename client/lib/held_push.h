@@ -4,8 +4,18 @@
 
 #include "lib/spread_job.h"
 
+/* Memory for what a push has divided. */
+struct copies {
+    size_t bytes;
+    alignas(max_align_t) uint8_t data[];
+};
+
 /* Sets requests[share], which are not submitted, and *copies, to which they point. The caller frees
  * all that is set, also after an error. */
-gf_code held_push_new(gf_client *client, struct spread_job *job, const gf_push_args *args,
+gf_code held_push_new(gf_client *client, const struct spread_job *job, const gf_push_args *args,
                       struct request *requests[static SERVERS_MAX], struct copies **copies,
                       gf_error *error);
+
+/* Gives the copies of an ended push to the handle's next one, for which new pages would cost more
+ * than the copying. NULL is allowed. */
+void held_push_keep_copies(gf_client *client, struct copies *copies);

@@ -5,30 +5,11 @@
 #include "link/clock.h"
 #include "link/report.h"
 
-struct copies *spread_job_take_copies(struct spread_job *job, size_t bytes)
-{
-    struct copies *copies = atomic_exchange(&job->kept_copies, nullptr);
-    if (copies != nullptr && copies->bytes >= bytes)
-        return copies;
-    free(copies);
-    copies = malloc(sizeof *copies + bytes);
-    if (copies != nullptr)
-        copies->bytes = bytes;
-    return copies;
-}
-
-void spread_job_keep_copies(struct spread_job *job, struct copies *copies)
-{
-    if (copies != nullptr)
-        free(atomic_exchange(&job->kept_copies, copies));
-}
-
 void spread_job_release(struct spread_job *job)
 {
     if (job == NULL || atomic_fetch_sub(&job->references, 1) > 1)
         return;
     spread_layout_free(&job->layout);
-    free(job->kept_copies);
     free(job->export);
     free(job);
 }

@@ -4,12 +4,6 @@
 #include "lib/client.h"
 #include "lib/spread_layout.h"
 
-/* Memory for the copies of a push to held weights. */
-struct copies {
-    size_t bytes;
-    alignas(max_align_t) uint8_t data[];
-};
-
 struct spread_job {
     atomic_uint references; /* from the handle, and from operations, which may outlive it */
     struct spread_layout layout;
@@ -18,7 +12,6 @@ struct spread_job {
     bool rejects_non_finite;
     /* 1 + the round of a GF_CONFLICT that the program has seen; 0: none. */
     _Atomic uint64_t after_conflict;
-    struct copies *_Atomic kept_copies; /* of the last push that was freed; or NULL */
 
     /* The handle's lock guards these fields. */
     uint64_t open_round;             /* this round has begun on all servers */
@@ -48,11 +41,6 @@ static inline struct link *spread_link(gf_client *client, const char *job, uint3
  * with its pushes. Note only requests that do not wait for other workers. Hold the lock. */
 void spread_job_note_wait(struct spread_job *job, uint32_t share, uint64_t since_ms);
 uint64_t spread_job_take_wait(struct spread_job *job, uint32_t share);
-
-/* A step reuses the memory of the one before, because new pages cost more than the copying.
- * Taking gives at least so many bytes, or NULL without memory. Keeping allows NULL. */
-struct copies *spread_job_take_copies(struct spread_job *job, size_t bytes);
-void spread_job_keep_copies(struct spread_job *job, struct copies *copies);
 
 /* NULL is allowed. */
 void spread_job_release(struct spread_job *job);

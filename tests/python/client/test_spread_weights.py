@@ -495,3 +495,18 @@ def test_the_guide_moves_a_model_to_a_larger_pool(servers, tmp_path):
         assert values(client, client.describe("clicks")) == [1]
         assert len(shares_of(servers, "clicks")) == 3
         client.delete_job("clicks")
+
+
+def test_a_client_keeps_the_memory_of_one_push_for_all_its_jobs(pool, name):
+    def resident_bytes():
+        return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGESIZE")
+
+    # malloc() gives so large a block back to the kernel at once.
+    rows = Rows(np.zeros(40_000, np.int64), np.ones((40_000, 256), "f4"))
+    sizes = []
+    for number in range(3):
+        job = pool.create_job(f"{name}-{number}", [Node("t", (None, 256))], initial={}, **HELD)
+        pool.push(job, None, 0, None, {"t": rows}, final=True)
+        assert (pool.pull(job, rows={"t": [0]})["t"] == 40_000).all()
+        sizes.append(resident_bytes())
+    assert sizes[-1] - sizes[0] < rows.values.nbytes
