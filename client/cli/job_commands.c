@@ -195,6 +195,11 @@ static const char *reduction_text(const gf_job *job)
     for (size_t id = 0; id < job->n_nodes && job->sums_by_default; id++)
         if (takes_gradients(optimizer_of_node(&job->nodes[id], job->optimizer)))
             return "mean of gradients, sum of changes";
+    for (size_t id = 0; id < job->n_nodes && job->reduction != GF_MEAN; id++) {
+        const gf_optimizer *optimizer = optimizer_of_node(&job->nodes[id], job->optimizer);
+        if (optimizer != nullptr && optimizer->kind == GF_REPLACE)
+            return "mean with Replace, otherwise sum";
+    }
     return job->reduction == GF_MEAN ? "mean" : "sum";
 }
 

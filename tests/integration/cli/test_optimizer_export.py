@@ -295,6 +295,11 @@ class Optimizers(Case):
             stop.set()
             trainer.join()
 
+    def test_describe_says_that_replace_takes_the_mean(self):
+        initial = {"w": np.ones(2, "f4")}
+        self.client.create_job(self.new, initial, 2, initial=initial, optimizer=optim.Replace())
+        assert "2 workers, mean with Replace" in self.output("describe", self.new)
+
     def test_describe_and_status_show_the_optimizers_and_the_rows_in_use(self):
         self.train(self.job, range(9))
         said = self.output("describe", self.job)
