@@ -94,6 +94,7 @@ def create_at_name(tmp_path, name):
         preload = f"{BUILD}/bin/tests/libname_server.so {os.environ.get('LD_PRELOAD', '')}"
         variables = {
             "LD_PRELOAD": preload,
+            "ASAN_OPTIONS": os.environ.get("ASAN_OPTIONS", "") + ":verify_asan_link_order=0",
             "GRADFOLD_TEST_ADDRESSES": str(tmp_path / "addresses"),
             "PYTHONPATH": os.pathsep.join(sys.path),
         }
