@@ -80,10 +80,11 @@ static void net_on_sweep(uv_timer_t *timer)
     if (is_first && atomic_load(fds_pause) > 0)
         atomic_fetch_sub(fds_pause, 1);
     uv_mutex_lock(net->config.mutex);
-    const bool hurry = core_readers_hurry(net->config.core);
     list_each (link, &net->connections) {
         struct connection *c = list_entry(link, struct connection, link);
-        if (!hurry || !sender_is_overdue(&c->sender, net->config.core))
+        /* Only a pull leads to the core, so nothing reads it while it is being restored. */
+        if (!sender_is_overdue(&c->sender, net->config.core) ||
+            !core_readers_hurry(net->config.core))
             c->overdue_ms = 0;
         else if (c->overdue_ms == 0)
             c->overdue_ms = now_ms;
