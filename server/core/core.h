@@ -431,9 +431,6 @@ void fold_task_run(struct fold_task *task);
 /* True if a stopping server may end: no fold and no round that closes. */
 bool core_idle(const struct core *core);
 
-/* True if a round or a new job waits for memory that readers may hold: see pull_is_overdue(). */
-bool core_readers_hurry(const struct core *core);
-
 /* The bytes that a new job cannot get. After a restart with less memory, they can exceed it. */
 uint64_t core_memory_used(const struct core *core);
 

@@ -83,8 +83,7 @@ static void net_on_sweep(uv_timer_t *timer)
     list_each (link, &net->connections) {
         struct connection *c = list_entry(link, struct connection, link);
         /* Only a pull leads to the core, so nothing reads it while it is being restored. */
-        if (!sender_is_overdue(&c->sender, net->config.core) ||
-            !core_readers_hurry(net->config.core))
+        if (!sender_is_overdue(&c->sender, net->config.core))
             c->overdue_ms = 0;
         else if (c->overdue_ms == 0)
             c->overdue_ms = now_ms;

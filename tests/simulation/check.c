@@ -123,7 +123,9 @@ void check_step(struct sim *sim)
     if (s.jobs != jobs)
         sim_fail(sim, "there are %" PRIu64 " jobs, not %" PRIu64, s.jobs, jobs);
     check_memory(sim, &s);
-    const bool waits_for_readers = sim->sending > 0 && core_readers_hurry(sim->rig.core);
+    const struct core *core = sim->rig.core;
+    const bool waits_for_readers =
+        sim->sending > 0 && (!list_empty(&core->due_rounds) || !list_empty(&core->waiting_jobs));
     if (s.folds_running == 0 && !may_fold_again(sim) && !waits_for_readers &&
         sim->update.wake_at_ms > sim->now_ms) {
         check_quiet(sim);

@@ -186,11 +186,6 @@ void results_free_spare(struct core *core, struct part *part)
 
 /* -- Readers -- */
 
-bool core_readers_hurry(const struct core *core)
-{
-    return !list_empty(&core->due_rounds) || !list_empty(&core->waiting_jobs);
-}
-
 void results_retire(struct core *core, struct results *results)
 {
     if (results != NULL)
