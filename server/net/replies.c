@@ -104,11 +104,11 @@ static void queue_error(struct connection *c, struct send_queue *queue, uint64_t
                     error);
 }
 
-/* A refused token or right is counted for the job of the token. */
+/* A refused token or right is counted for the job of the token, once the jobs are restored. */
 static void count_for_job(const struct connection *c, enum code code)
 {
     const struct rights *rights = &c->principal.rights;
-    if (rights->job_bytes == 0 || rights->job_goes_on)
+    if (rights->job_bytes == 0 || rights->job_goes_on || c->is_early)
         return;
     uv_mutex_lock(c->net->config.mutex);
     core_count_refusal(c->net->config.core, rights->job, code);
