@@ -91,7 +91,7 @@ static void finish(struct held_op *op)
         }
         own_pushes_watcher.ended(share);
     }
-    held_push_keep_copies(op->base->client, op->copies); /* the watcher may have read them */
+    held_push_keep_copies(op->base->client, op->copies); /* after ended(), which reads them */
     op->copies = nullptr;
     op_complete(op->base);
 }

@@ -4,7 +4,7 @@
 
 #include "lib/spread_job.h"
 
-/* Memory for what a push has divided. */
+/* The copy of a push's tensors, sorted by share. */
 struct copies {
     size_t bytes;
     alignas(max_align_t) uint8_t data[];
@@ -16,6 +16,6 @@ gf_code held_push_new(gf_client *client, const struct spread_job *job, const gf_
                       struct request *requests[static SERVERS_MAX], struct copies **copies,
                       gf_error *error);
 
-/* Gives the copies of an ended push to the handle's next one, for which new pages would cost more
- * than the copying. NULL is allowed. */
+/* The handle keeps this memory for its next push, because page faults would cost more than the
+ * copying. Call it when the push has ended. NULL is allowed. */
 void held_push_keep_copies(gf_client *client, struct copies *copies);

@@ -82,7 +82,7 @@ static void net_on_sweep(uv_timer_t *timer)
     uv_mutex_lock(net->config.mutex);
     list_each (link, &net->connections) {
         struct connection *c = list_entry(link, struct connection, link);
-        /* Only a pull leads to the core, so nothing reads it while it is being restored. */
+        /* This reads the core only for a queued pull, and none exists during a restore. */
         if (!sender_is_overdue(&c->sender, net->config.core))
             c->overdue_ms = 0;
         else if (c->overdue_ms == 0)

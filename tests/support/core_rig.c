@@ -200,7 +200,7 @@ void rig_decide(struct rig *rig, struct event event, struct update *update)
     rig->wake_at_ms = update->wake_at_ms;
     if (!rig->killed)
         write_records(rig, &event, &update->records, sums);
-    else if (rig->store == nullptr) /* the kill may have interrupted the reading of a pin */
+    else if (rig->store == nullptr) /* the kill may have interrupted the copy of a snapshot */
         record_store_forget_sums(sums);
 }
 

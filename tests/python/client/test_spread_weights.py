@@ -501,7 +501,7 @@ def test_a_client_keeps_the_memory_of_one_push_for_all_its_jobs(pool, name):
     def resident_bytes():
         return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGESIZE")
 
-    # malloc() gives so large a block back to the kernel at once.
+    # Above 32 MiB, free() returns memory to the kernel, so only a kept copy stays resident.
     rows = Rows(np.zeros(40_000, np.int64), np.ones((40_000, 256), "f4"))
     sizes = []
     for number in range(3):
