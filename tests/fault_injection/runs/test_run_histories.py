@@ -189,6 +189,8 @@ class History:
 
 
 @pytest.mark.parametrize("unix", ["off", "auto"])
+@pytest.mark.slow
+@pytest.mark.ci
 def test_each_pull_gives_the_exact_sum_or_an_error(tmp_path, unix):
     chosen = os.environ.get("GRADFOLD_TEST_SEED")
     seeds = [int(chosen)] if chosen else range(unix == "off", HISTORIES, 2)

@@ -4,6 +4,7 @@ import math
 import random
 
 import exact
+import pytest
 import wire
 from case import tensor
 from shared import SharedCase, lying
@@ -47,6 +48,8 @@ class I8Block(SharedCase):
         )
         self.assertEqual(self.pull_sums(job), want)
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_sums_are_exact_in_every_order(self):
         rng = random.Random(7)
         for size, spread in ((1, 1), (33, 9), (self.block, 30), (4101, 60), (self.block + 1, 100)):

@@ -8,6 +8,7 @@ import ssl
 import time
 import unittest
 
+import pytest
 import wire
 from server import wait_until
 from test_half_closed import EndingTls
@@ -186,6 +187,8 @@ class Turns(unittest.TestCase):
             self.assertIn(b"\ngradfoldd_http_requests_total 3\n", file.read())
         self.assertIn(b" 200 ", answer[: costly.recv_into(answer)])
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_many_descriptors_are_counted_only_once_a_second(self):
         """A slow machine only raises the bound."""
         for _ in range(300):

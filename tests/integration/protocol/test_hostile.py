@@ -236,6 +236,8 @@ class LongHeaderTest(ServerCase):
 class WaitingHeaderTest(ServerCase):
     OPTIONS = ("--io-threads", "1", "--idle-timeout", "400ms")
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_a_client_whose_long_header_waits_gets_heartbeats(self):
         """No header waits if this program sends more slowly than the server reads. Then it tries
         again. The server also closes a connection if this program stops inside of a header."""

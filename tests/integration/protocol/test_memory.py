@@ -157,6 +157,8 @@ class Admitted(MemoryCase):
         self.take_all()
         self.finish_rounds()
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_eight_workers_finish_or_are_refused_at_once(self):
         size, workers = 10 * MIB, 8
 

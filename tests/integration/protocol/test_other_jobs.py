@@ -5,6 +5,7 @@ import os
 import resource
 import struct
 
+import pytest
 from case import ServerCase, push_message, tensor
 from server import Server
 from wire import DEADLINE, F32, F64, OK, RESOURCE_EXHAUSTED, new, node
@@ -125,6 +126,8 @@ class SlowFolds(ServerCase):
 class Keys(ServerCase):
     OPTIONS = ("--memory", "16MiB")
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_the_keys_of_a_job_leave_the_room_of_another_one(self):
         good, parts = self.vector_job(), [str(i) for i in range(20)]
         for part in parts:

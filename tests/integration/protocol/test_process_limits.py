@@ -41,6 +41,8 @@ def push(conn, job, size, **fields):
 
 @pytest.mark.parametrize("kind", [resource.RLIMIT_AS, resource.RLIMIT_DATA])
 @pytest.mark.parametrize("has_state", [False, True])
+@pytest.mark.slow
+@pytest.mark.ci
 def test_all_jobs_that_are_admitted_can_close_their_rounds(
     allows_limits, tmp_path, kind, has_state
 ):

@@ -36,6 +36,8 @@ class Scale(ServerCase):
             self.server.connect().close()
         self.expect_alive()
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_a_job_with_60000_nodes_pushed_in_one_push(self):
         count = int(60_000 / wire.SCALE)
         nodes = [node(F32, [1 + i % 3]) for i in range(count)]

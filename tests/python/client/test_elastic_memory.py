@@ -170,6 +170,8 @@ def test_the_determinism_check_skips_copies_that_do_not_fit(monkeypatch, caplog,
 
 
 @pytest.mark.parametrize("bytes_per_parameter, fits", [(200, True), (34, False)])
+@pytest.mark.slow
+@pytest.mark.ci
 def test_values_of_very_different_sizes_get_their_exact_sum_or_an_error(
     monkeypatch, bytes_per_parameter, fits
 ):

@@ -44,6 +44,8 @@ def bits(array):
 
 
 @pytest.mark.parametrize("rounding", ["coarse", "fine"])
+@pytest.mark.slow
+@pytest.mark.ci
 def test_any_workers_and_servers_give_the_bits_of_the_oracle(servers, name, rounding):
     def gradient(step, index):
         return [any_bits(step, index), None if index == 2 else usual(step, index)]

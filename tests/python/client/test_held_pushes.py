@@ -269,6 +269,8 @@ def test_an_upload_is_not_repeated_after_a_cut(rig, cut_at):
         assert proxy.bytes < 2.3 * MODEL_BYTES
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_more_workers_than_the_memory_can_hold_get_their_sum():
     workers = 24
     with running(memory=f"{14 * MODEL_BYTES}") as small:

@@ -58,6 +58,8 @@ def test_a_missing_job_is_not_an_empty_one(client, name):
         client._read(name)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_full_store_can_be_read_and_a_deletion_makes_room(client, name):
     client.create_job(name, [], 1, durability="memory")
     value = "v" * 1024

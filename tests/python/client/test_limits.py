@@ -14,6 +14,8 @@ import gradfold.testing
 MIB = 1 << 20
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_each_tensor_of_a_large_adapter_has_its_own_push_and_pull(client, name):
     tensors = {f"layer{i}": np.full(4, i, np.float32) for i in range(3000)}
     job = client.create_job(name, tensors, world_size=2)

@@ -55,6 +55,8 @@ def play_round(server, client, job, number, quorum, layered_share, draw):
     [((0, 0, 0), 14), ((0, 0.05, 1), 52), ((1, 0, 0.2), 52)],
     ids=["one push", "several pushes later", "several pushes at once"],
 )
+@pytest.mark.slow
+@pytest.mark.ci
 def test_random_rounds_with_kills_have_the_exact_sums(layered_shares, memory):
     seed = random.getrandbits(32)
     print("seed", seed)

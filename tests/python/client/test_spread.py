@@ -196,6 +196,8 @@ def test_workers_exchange_while_connections_are_cut(servers, name):
         assert all(proxy.connections > 2 for proxy in proxies)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_an_exchange_ends_wherever_its_timeout_strikes(pool, job):
     """The pulls time out first, and their end finds answers to pieces, or pieces that are late."""
     arrays = model(1)

@@ -52,6 +52,8 @@ def work(address, folder, worker, repeats_gradients):
 
 
 @pytest.mark.parametrize("repeats_gradients", [True, False])
+@pytest.mark.slow
+@pytest.mark.ci
 def test_no_sum_is_spliced_and_the_job_goes_on(tmp_path, repeats_gradients):
     chance = random.Random(repeats_gradients)
 

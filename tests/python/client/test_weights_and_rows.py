@@ -148,6 +148,8 @@ def test_a_creator_begins_again_after_a_lost_connection(far, name):
         assert proxy.connections == 2
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_no_creator_times_out_while_a_slow_load_advances(far, name):
     timeout = 1.0 * SCALE
     with (
