@@ -167,10 +167,9 @@ class Template(unittest.TestCase):
         self.assertEqual(served.returncode, 0, served.stderr)
 
 
-@pytest.mark.exhaustive
 class Documentation(unittest.TestCase):
     def test_every_metric_in_the_guide_exists(self):
-        with Server() as running:
+        with tempfile.TemporaryDirectory() as state, Server("--state-dir", state) as running:
             served = set(re.findall(r"^# TYPE (\w+) ", running.http("/metrics"), re.M))
         told = metric_names(text_of("../docs/monitoring.md"))
         self.assertGreater(len(told), 4)
