@@ -6,6 +6,7 @@
 #include <stdlib.h>
 #include <sys/param.h>
 
+#include "base/monotonic_cond.h"
 #include "base/optimizer.h"
 #include "base/servers.h"
 #include "gradfold/pieces.h"
@@ -189,8 +190,7 @@ static bool stream_await_room(struct weight_stream *stream, bool may_pull_extra)
     pthread_mutex_lock(&stream->mutex);
     while (stream->queued_bytes >= QUEUE_BYTES_MAX && !stream->is_closing && !is_due) {
         if (may_pull_extra)
-            is_due = pthread_cond_clockwait(&stream->changed, &stream->mutex, CLOCK_MONOTONIC,
-                                            &due) == ETIMEDOUT;
+            is_due = pthread_cond_timedwait(&stream->changed, &stream->mutex, &due) == ETIMEDOUT;
         else
             pthread_cond_wait(&stream->changed, &stream->mutex);
     }
@@ -254,8 +254,8 @@ gf_code weight_stream_open(struct weight_stream **stream, const struct weight_st
     *made = (struct weight_stream){.args = *args,
                                    .piece_bytes = PIECE_BYTES_MIN,
                                    .version = args->job->version,
-                                   .mutex = PTHREAD_MUTEX_INITIALIZER,
-                                   .changed = PTHREAD_COND_INITIALIZER};
+                                   .mutex = PTHREAD_MUTEX_INITIALIZER};
+    monotonic_cond_init(&made->changed);
     const gf_interrupt_check earlier_check = gf_interrupt_set_check(args->is_interrupted);
     const gf_code code = stream_pin(made, pinned, error);
     gf_interrupt_set_check(earlier_check);
