@@ -64,7 +64,8 @@ services:
             gradfoldctl export --force -- "$$job" "$$job.safetensors"
           done
         done
-    healthcheck: {disable: true} # that of the image is for a server
+    # The image's check is for a server, and `up --wait` fails if a check is disabled.
+    healthcheck: {test: [CMD, gradfoldctl, jobs]}
     volumes:
       - identity:/identity:ro
       - backups:/var/lib/gradfold # the image's user owns this directory

@@ -349,9 +349,12 @@ def test_a_spread_job_runs_on_the_pool_and_outlives_its_containers(new_host):
     inside = "gradfoldctl export -q -f wide sums && cksum sums"
     export = f"{compose} run --rm -T worker sh -c '{inside}'"
     before = host.sh(f"{export} 2>/dev/null")
-    host.sh(f"{compose} down\n{start}")
+    host.sh(f"{compose} down\nexport BACKUP_EVERY=1s\n{start}")
     assert host.sh(f"{export} 2>/dev/null") == before != ""
     assert host.sh(f"{compose} exec server ls /var/lib/gradfold").split() == ["1", "2", "3"]
+    host.wait_for(f"{compose} exec backup test -e wide.safetensors")
+    backup = host.sh(f"{compose} exec backup cksum wide.safetensors")
+    assert backup.split()[:2] == before.split()[:2]
 
 
 def test_a_program_of_the_user_trains_in_containers_and_its_model_is_exported(new_host):
