@@ -65,7 +65,7 @@ services:
           done
         done
     # The image's check is for a server, and `up --wait` fails if a check is disabled.
-    healthcheck: {test: [CMD, gradfoldctl, jobs]}
+    healthcheck: {test: [CMD, test, -r, /identity/root.token]}
     volumes:
       - identity:/identity:ro
       - backups:/var/lib/gradfold # the image's user owns this directory

@@ -41,7 +41,7 @@ enum {
     LANES = NODES + 1,
     TASKS = 3,
     MICRO_BATCHES = 4,
-    PLENTY_BYTES = 8 << 20, /* of memory: no job lacks any, although a table can take 1.4 MB */
+    PLENTY_BYTES = 8 << 20, /* enough memory for all jobs. One with raw ids can take 1.4 MB */
     ELEMENTS_MAX = 1152,
     TABLE_ROWS = 64, /* their ids fill a block of the disk */
     INITIAL_SENDER = 99,
