@@ -6,7 +6,6 @@
 #include <stdlib.h>
 #include <sys/param.h>
 
-#include "base/monotonic_cond.h"
 #include "base/optimizer.h"
 #include "base/servers.h"
 #include "gradfold/pieces.h"
@@ -255,7 +254,11 @@ gf_code weight_stream_open(struct weight_stream **stream, const struct weight_st
                                    .piece_bytes = PIECE_BYTES_MIN,
                                    .version = args->job->version,
                                    .mutex = PTHREAD_MUTEX_INITIALIZER};
-    monotonic_cond_init(&made->changed);
+    pthread_condattr_t monotonic; /* the wheels' glibc 2.28 has no pthread_cond_clockwait() */
+    pthread_condattr_init(&monotonic);
+    pthread_condattr_setclock(&monotonic, CLOCK_MONOTONIC);
+    pthread_cond_init(&made->changed, &monotonic);
+    pthread_condattr_destroy(&monotonic);
     const gf_interrupt_check earlier_check = gf_interrupt_set_check(args->is_interrupted);
     const gf_code code = stream_pin(made, pinned, error);
     gf_interrupt_set_check(earlier_check);

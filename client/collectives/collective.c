@@ -7,7 +7,6 @@
 #define XXH_INLINE_ALL
 #include <xxhash.h>
 
-#include "base/monotonic_cond.h"
 #include "lib/client.h"
 #include "link/clock.h"
 #include "link/report.h"
@@ -24,7 +23,11 @@ gf_collective *collective_new(size_t n_segments)
     collective->n_segments = n_segments;
     list_init(&collective->entry);
     pthread_mutex_init(&collective->lock, NULL);
-    monotonic_cond_init(&collective->completed);
+    pthread_condattr_t monotonic;
+    pthread_condattr_init(&monotonic);
+    pthread_condattr_setclock(&monotonic, CLOCK_MONOTONIC);
+    pthread_cond_init(&collective->completed, &monotonic);
+    pthread_condattr_destroy(&monotonic);
     return collective;
 }
 

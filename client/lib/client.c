@@ -6,7 +6,6 @@
 #include <string.h>
 
 #include "access/token.h"
-#include "base/monotonic_cond.h"
 #include "base/settings.h"
 #include "lib/buffer.h"
 #include "lib/goodbye.h"
@@ -100,7 +99,11 @@ static gf_client *client_new(size_t n, const gf_options *options)
     client->call_timeout_ms =
         options->call_timeout_ms != 0 ? options->call_timeout_ms : CALL_TIMEOUT_MS;
     pthread_mutex_init(&client->lock, NULL);
-    monotonic_cond_init(&client->changed);
+    pthread_condattr_t monotonic; /* deadlines of waits are times of CLOCK_MONOTONIC */
+    pthread_condattr_init(&monotonic);
+    pthread_condattr_setclock(&monotonic, CLOCK_MONOTONIC);
+    pthread_cond_init(&client->changed, &monotonic);
+    pthread_condattr_destroy(&monotonic);
     list_init(&client->buffers);
     list_init(&client->views);
     list_init(&client->earlier_pushes);
