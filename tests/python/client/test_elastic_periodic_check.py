@@ -68,6 +68,7 @@ def run_in_turns(workers, steps):
             barrier.wait()
             if worker is not workers[0]:
                 worker.compute(step)
+            barrier.wait()  # the next step's checkpoint would replace the witness of this one
 
     with concurrent.futures.ThreadPoolExecutor(len(workers)) as pool:
         list(pool.map(run, workers))
