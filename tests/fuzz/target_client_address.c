@@ -33,14 +33,15 @@ static void check_list(const char *text)
 {
     static struct servers servers;
     static struct servers again;
-    static char list[sizeof servers.text];
+    static char list[sizeof servers.text + SERVERS_MAX];
     size_t n = 0;
     must(server_of_part(text, 7, 1) == 0 && server_of_part(text, 7, SERVERS_MAX) < SERVERS_MAX);
     if (servers_read(text, &servers) != NULL)
         return;
     must(servers.n >= 1 && servers.n <= SERVERS_MAX);
-    for (size_t i = 0; i < servers.n; i++)
-        n += (size_t)snprintf(list + n, sizeof list - n, "%s%s", i > 0 ? "," : "", servers.text[i]);
+    for (size_t i = 0; i < servers.n; i++) /* without the space, a list could look like a token */
+        n +=
+            (size_t)snprintf(list + n, sizeof list - n, "%s%s", i > 0 ? ", " : "", servers.text[i]);
     must(servers_read(list, &again) == NULL && again.n == servers.n);
     for (size_t i = 0; i < servers.n; i++)
         must(strcmp(servers.text[i], again.text[i]) == 0);
