@@ -1,5 +1,6 @@
 /* Tests placements.c. */
-/* How many means a placement keeps. The jobs only reserve memory, and never get a tensor. */
+/* How many means a placement keeps, and what a new one inherits. The jobs only reserve memory, and
+ * never get a tensor. */
 #include "core/elastic/elastic_job.h"
 #include "core/state.h"
 #include "fixture.h"
@@ -151,12 +152,36 @@ static void a_new_placement_counts_on_the_memory_of_the_old_one(void **state)
     rig_free(&job.rig);
 }
 
+/* A worker that has no step left to compute is not sent away, and may still need a placement. */
+static void a_new_placement_keeps_the_successor(void **state)
+{
+    static struct large_job job;
+    const struct claim_offer claim = {.job = "job",
+                                      .name = "late",
+                                      .step = 1,
+                                      .want = WANT_RESULT,
+                                      .state = {.is_known = true, .hash = 2},
+                                      .placing.chunks = CHUNKS};
+    (void)state;
+    begin_job(&job, DTYPE_F32, 10 * MILLION);
+    struct coordination *placement = &core_find_job(job.rig.core, "job")->elastic->placement;
+    const uint64_t old_id = placement->id;
+    placement->successor = 7;
+    placement->successor_ms = job.rig.now_ms;
+    rig_step(&job.rig,
+             (struct event){.kind = EVENT_CLAIM, .peer = &job.rig.peers[1], .claim = &claim});
+    assert_int_not_equal(placement->id, old_id);
+    assert_int_equal(placement->successor, 7);
+    rig_free(&job.rig);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_larger_model_keeps_fewer_means_and_is_admitted),
         cmocka_unit_test(a_model_is_refused_if_its_fewest_means_do_not_fit),
         cmocka_unit_test(a_new_placement_counts_on_the_memory_of_the_old_one),
+        cmocka_unit_test(a_new_placement_keeps_the_successor),
     };
     return cmocka_run_group_tests_name("placements", tests, NULL, NULL);
 }
