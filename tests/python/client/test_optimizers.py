@@ -29,6 +29,7 @@ OPTIMIZERS = [
     optim.Replace(),
 ]
 IDS = {"dense": [0], "fixed": [0, 1, 2, 3, 4], "raw": [-(2**63), -1, 0, 2**32, 2**63 - 1]}
+NESTEROV, ROWWISE = optim.SGD(1, 0.5, nesterov=True), optim.Adagrad(rowwise=True)
 ONE = {"w": np.ones(1, np.float32)}
 
 
@@ -242,6 +243,7 @@ def test_a_retry_counts_once_only_with_the_same_rate(running, client, name, seco
         (optim.Adagrad(initial_accumulator_value=-1), gradfold.InvalidArgument, "initial_acc"),
         (optim.Adagrad(rowwise=True), gradfold.InvalidArgument, "rowwise"),
         (optim.Adam(betas=(0.9, 1)), gradfold.InvalidArgument, "beta2"),
+        (optim.Adam(betas=(-0.1, 0.9)), gradfold.InvalidArgument, "beta1"),
         (optim.AdamW(weight_decay=np.inf), gradfold.InvalidArgument, "weight_decay"),
         (optim.Adam, TypeError, "Use an instance"),
         ("adam", TypeError, "gradfold.optim"),
@@ -253,6 +255,42 @@ def test_a_bad_optimizer_leaves_no_job(client, name, optimizer, error, words):
     with pytest.raises(error, match=words):
         client.create_job(name, [Node("w", (1,), optimizer=optimizer)], 1, initial=ONE)
     assert name not in client.jobs()
+
+
+def create_table(client, name, of_job=None, reduction=None, height=4, **options):
+    node = Node("t", (height, 2), rows=2, **options)
+    rules = {"reduction": reduction} if reduction else {}
+    return client.create_job(name, [node], 1, initial={}, optimizer=of_job, **rules)
+
+
+@pytest.mark.parametrize(
+    "first, second, words",
+    [
+        ({"of_job": optim.SGD()}, {}, "the optimizer is SGD, not Add"),
+        ({"of_job": optim.SGD(1)}, {"of_job": optim.SGD(2)}, "lr is 1, not 2 .a push can"),
+        ({"optimizer": optim.SGD(1, 0.5)}, {"optimizer": optim.SGD(1)}, "momentum is 0.5, not 0"),
+        ({"of_job": NESTEROV}, {"of_job": optim.SGD(1, 0.5)}, "nesterov is on"),
+        ({"of_job": optim.SGD(1, 0.5)}, {"of_job": NESTEROV}, "nesterov is off"),
+        ({"of_job": ROWWISE}, {"of_job": optim.Adagrad()}, "rowwise is on"),
+        ({"optimizer": optim.Adagrad()}, {"optimizer": ROWWISE}, "rowwise is off"),
+        ({"optimizer": ROWWISE}, {}, "node 0: it has an optimizer of its own"),
+        ({}, {"optimizer": ROWWISE}, "node 0: it has no optimizer of its own"),
+        ({"height": None}, {"height": 0}, "it takes raw ids"),
+        ({"height": 0}, {"height": None}, "it takes no raw ids"),
+        ({}, {"init": Uniform(0, 1)}, "it has no init"),
+        ({"init": Uniform(0, 1, seed=3)}, {}, r"init is Uniform\(0, 1, seed=3\)"),
+        ({"init": Uniform(0, 1)}, {"init": Uniform(-1, 1)}, "init is Uniform"),
+        ({"init": Uniform(0, 1)}, {"init": Uniform(0, 2)}, "init is Uniform"),
+        ({"init": Uniform(0, 1)}, {"init": Uniform(0, 1, seed=9)}, "init is Uniform"),
+        ({"of_job": ROWWISE}, {"of_job": ROWWISE, "reduction": "sum"}, "without reduction"),
+        ({"of_job": ROWWISE, "reduction": "sum"}, {"of_job": ROWWISE}, "with reduction"),
+    ],
+)
+def test_a_worker_with_another_update_is_told_the_difference(client, name, first, second, words):
+    assert create_table(client, name, **first).created
+    with pytest.raises(gradfold.AlreadyExists, match=words):
+        create_table(client, name, **second)
+    assert not create_table(client, name, **first).created
 
 
 def test_an_optimizer_needs_held_weights(client, name):

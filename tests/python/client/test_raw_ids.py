@@ -171,6 +171,8 @@ def test_wrong_initial_rows_leave_no_job(client, name, initial, error, words):
         ((None, 2), {"init": 0.01}, TypeError, "gradfold.Uniform"),
         ((None, 2), {"init": Uniform(1, -1)}, gradfold.InvalidArgument, "init"),
         ((None, 2), {"init": Uniform(0, np.inf)}, gradfold.InvalidArgument, "init"),
+        ((None, 2), {"init": Uniform(-np.inf, 0)}, gradfold.InvalidArgument, "init"),
+        ((None, 2**28), {}, gradfold.ResourceExhausted, "a row has at most"),
         ((9, 2), {"init": Uniform(0, 1)}, gradfold.InvalidArgument, "table"),
         ((2**62, 0), {"rows": 1, "optimizer": ROWWISE}, gradfold.InvalidArgument, "elements"),
     ],
@@ -178,6 +180,14 @@ def test_wrong_initial_rows_leave_no_job(client, name, initial, error, words):
 def test_a_wrong_table_is_refused(client, name, shape, options, error, words):
     with pytest.raises(error, match=words):
         client.create_job(name, [Node("t", shape, **options)], 1, initial={})
+
+
+def test_no_node_has_the_name_that_an_export_gives_to_ids(client, name):
+    tables = [Node("user.age", (None, 2)), Node("user", (None, 2))]
+    with pytest.raises(gradfold.InvalidArgument, match="ids of the table 'user'"):
+        client.create_job(name, [*tables, Node("user.ids", (2,))], 1, initial={})
+    others = [Node("item.ids", (2,)), Node(".ids", (2,))]
+    assert client.create_job(name, tables + others, 1, initial={}).created
 
 
 def test_a_node_among_arrays_is_refused_with_the_remedy(client, name):
