@@ -39,9 +39,10 @@ static void check_list(const char *text)
     if (servers_read(text, &servers) != NULL)
         return;
     must(servers.n >= 1 && servers.n <= SERVERS_MAX);
-    for (size_t i = 0; i < servers.n; i++) /* without the space, a list could look like a token */
-        n +=
-            (size_t)snprintf(list + n, sizeof list - n, "%s%s", i > 0 ? ", " : "", servers.text[i]);
+    for (size_t i = 0; i < servers.n; i++) {
+        const char *separator = i > 0 ? ", " : ""; /* a list with ",key=" is refused as a token */
+        n += (size_t)snprintf(list + n, sizeof list - n, "%s%s", separator, servers.text[i]);
+    }
     must(servers_read(list, &again) == NULL && again.n == servers.n);
     for (size_t i = 0; i < servers.n; i++)
         must(strcmp(servers.text[i], again.text[i]) == 0);

@@ -68,7 +68,7 @@ def run_in_turns(workers, steps):
             barrier.wait()
             if worker is not workers[0]:
                 worker.compute(step)
-            barrier.wait()  # the next step's checkpoint would replace the witness of this one
+            barrier.wait()  # else a late worker would load and check the next step's checkpoint
 
     with concurrent.futures.ThreadPoolExecutor(len(workers)) as pool:
         list(pool.map(run, workers))

@@ -286,7 +286,7 @@ def create_table(client, name, of_job=None, reduction=None, height=4, **options)
         ({"of_job": ROWWISE, "reduction": "sum"}, {"of_job": ROWWISE}, "with reduction"),
     ],
 )
-def test_a_worker_with_another_update_is_told_the_difference(client, name, first, second, words):
+def test_a_different_optimizer_or_table_is_refused_and_named(client, name, first, second, words):
     assert create_table(client, name, **first).created
     with pytest.raises(gradfold.AlreadyExists, match=words):
         create_table(client, name, **second)

@@ -152,7 +152,8 @@ static void a_new_placement_counts_on_the_memory_of_the_old_one(void **state)
     rig_free(&job.rig);
 }
 
-/* A worker that has no step left to compute is not sent away, and may still need a placement. */
+/* The coordinator has named its successor. A worker that only wants to save its result then causes a
+ * new placement. That must keep the successor, so that all workers move to the same server. */
 static void a_new_placement_keeps_the_successor(void **state)
 {
     static struct large_job job;
