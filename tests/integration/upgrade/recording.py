@@ -49,6 +49,7 @@ VARIABLE = {
         "server_id",
     },
     "JobStatus": {"job_id"},
+    "Push": {"hold_ms", "waited_ms"},
     "PushResult": {"job_id"},
     "RoundStatus": {"age_ms", "state"},
     "Pull": {"wait_ms", "as_list"},
