@@ -1,6 +1,7 @@
 """Makes the tests and their subprocesses use the Python sources of this tree, and one C build."""
 
 import collections
+import gc
 import multiprocessing
 import os
 import resource
@@ -37,6 +38,18 @@ def pytest_configure():
         raise pytest.UsageError(
             f"cannot find '{server.binary()}': run `pip install -e .`, or set GRADFOLD_BUILD"
         )
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """The libraries have millions of objects. Each full garbage collection that visits them would
+    pause a test for seconds."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects

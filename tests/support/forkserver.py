@@ -20,9 +20,13 @@ PYTORCH_MODULES = [
 ]
 FRAMEWORK_MODULES = [
     "transformers.trainer",
-    "transformers.models.llama.modeling_llama",
+    "transformers.trainer_seq2seq",
+    *(f"transformers.models.{name}.modeling_{name}" for name in ("llama", "llava", "t5")),
     "peft",
     "pytorch_lightning",
+    "trl.trainer.sft_trainer",
+    "gradfold.torch",
+    "gradfold.transformers",
 ]
 
 _patching = threading.Lock()
@@ -34,7 +38,7 @@ class ForkServer:
     def __init__(self, modules, variables=None):
         self._variables = variables or {}
         self._server = multiprocessing.forkserver.ForkServer()
-        self._server.set_forkserver_preload(["pytest", *modules, "freeze_heap"])
+        self._server.set_forkserver_preload(["pause_collector", "pytest", *modules, "freeze_heap"])
 
     def fork(self, target, *arguments):
         """Returns a multiprocessing.Process that has begun to call target(*arguments)."""
@@ -52,4 +56,5 @@ class ForkServer:
         return process
 
 
+# Tests share this one, because each further server would import the libraries again.
 fork = ForkServer([*PYTORCH_MODULES, *FRAMEWORK_MODULES]).fork

@@ -7,20 +7,12 @@ import sys
 import traceback
 from pathlib import Path
 
+import forkserver
 import torch
 import transformers
-from forkserver import ForkServer
 from server import SCALE, wait_until
 
 import gradfold.transformers
-
-FORKS = ForkServer(
-    [
-        *("torch._dynamo", "transformers.trainer", "transformers.trainer_seq2seq", "peft"),
-        *("gradfold._trainer", "gradfold.torch", "elastic_trainings"),
-        *(f"transformers.models.{name}.modeling_{name}" for name in ("llama", "llava", "t5")),
-    ]
-)
 
 
 class Me:
@@ -95,7 +87,9 @@ class Team:
         self.job = f"{job}-{workers}" if workers else None
         count = max(workers, 1)
         self.processes = [
-            FORKS.fork(_work, script, self.folder, address, Me(number, count, self.job), options)
+            forkserver.fork(
+                _work, script, self.folder, address, Me(number, count, self.job), options
+            )
             for number in range(count)
         ]
 

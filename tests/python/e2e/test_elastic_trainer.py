@@ -6,16 +6,15 @@ import multiprocessing
 import os
 import signal
 
+import forkserver
 import numpy as np
 import pytest
-from forkserver import FRAMEWORK_MODULES, ForkServer
 from harness import list_of
 from server import SCALE, wait_until
 
 torch = pytest.importorskip("torch")
 elastic_trainings = pytest.importorskip("elastic_trainings")
 
-FORKS = ForkServer([*FRAMEWORK_MODULES, "trl.trainer.sft_trainer", "gradfold.transformers"])
 NO_LIMIT = 10**6
 
 
@@ -35,7 +34,9 @@ class Training:
     def start(self, name, **options):
         self._steps[name] = self._shared(0)
         arguments = *self._arguments, self._steps[name], self._limit, self._options | options
-        self.processes[name] = FORKS.fork(elastic_trainings.work, self.folder / name, *arguments)
+        self.processes[name] = forkserver.fork(
+            elastic_trainings.work, self.folder / name, *arguments
+        )
         return self
 
     def go_to(self, step, names=""):

@@ -21,8 +21,6 @@ from gradfold.local_steps import LocalSteps  # noqa: E402
 
 STEPS, LAST_STEP_OF_FIRST_WORKER, MICROBATCHES = 6, 3, 2
 
-fork = forkserver.ForkServer(["torch", "torch._dynamo"]).fork
-
 
 def by_columns(matrix):
     return matrix.t().contiguous().t()
@@ -180,7 +178,9 @@ def _save_result(path, function):
 def in_new_process(tmp_path):
     def call(function, *arguments, **options):
         path = tmp_path / "result"
-        process = fork(_save_result, path, functools.partial(function, *arguments, **options))
+        process = forkserver.fork(
+            _save_result, path, functools.partial(function, *arguments, **options)
+        )
         process.join(ranks.SECONDS)
         process.kill()
         assert process.exitcode == 0

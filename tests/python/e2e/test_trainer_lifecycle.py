@@ -4,14 +4,12 @@
 import re
 import types
 
+import forkserver
 import pytest
-from forkserver import FRAMEWORK_MODULES, ForkServer
 from server import SCALE
 
 torch = pytest.importorskip("torch")
 scripts = pytest.importorskip("trainer_scripts")
-
-FORKS = ForkServer([*FRAMEWORK_MODULES, "trl.trainer.sft_trainer", "gradfold.transformers"])
 
 
 @pytest.fixture
@@ -20,7 +18,7 @@ def run(tmp_path, address):
 
     def run_script(job, refused=None, variables=None, **options):
         variables = {"GRADFOLD_SERVER": address, **(variables or {})}
-        process = FORKS.fork(scripts.run, tmp_path, variables, job, options)
+        process = forkserver.fork(scripts.run, tmp_path, variables, job, options)
         process.join(60 * SCALE)
         process.kill()
         log = (tmp_path / "log").read_text()

@@ -10,8 +10,8 @@ in MUTATIONS.
 
 import re
 
+import forkserver
 import pytest
-from forkserver import ForkServer
 from server import SCALE
 
 torch = pytest.importorskip("torch")
@@ -19,7 +19,6 @@ situation_loops = pytest.importorskip("situation_loops")
 
 from situations import NO_STEPS, NO_TRAINER, RIGHT, SAME_BITS, SITUATIONS, Outcome  # noqa: E402
 
-FORKS = ForkServer(["torch._dynamo", "transformers.trainer", "gradfold._trainer", "gradfold.torch"])
 USUAL_WARNINGS = re.compile("has left job|only saved copy")
 ROUNDING = 1e-4
 
@@ -39,7 +38,7 @@ class Runs:
     def run(self, job, role):
         folder = self._folder / f"{job}-{role}"
         folder.mkdir()
-        process = FORKS.fork(
+        process = forkserver.fork(
             situation_loops.work, folder, self._address, job, role, *self._arguments
         )
         process.join(60 * SCALE)

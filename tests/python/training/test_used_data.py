@@ -4,6 +4,7 @@
 import os
 import time
 
+import forkserver
 import pytest
 from server import SCALE
 
@@ -13,7 +14,6 @@ torch = pytest.importorskip("torch")
 situation_loops = pytest.importorskip("situation_loops")
 
 import situations  # noqa: E402
-from test_situations import FORKS  # noqa: E402
 
 STALE_STEP = 5  # no periodic check repeats a micro-batch of it
 
@@ -71,7 +71,9 @@ def run(request, tmp_path, address):
     def run_together(job, *roles):
         folder = tmp_path / job
         folder.mkdir()
-        workers = [FORKS.fork(work, folder, address, job, request.param, role) for role in roles]
+        workers = [
+            forkserver.fork(work, folder, address, job, request.param, role) for role in roles
+        ]
         for worker in workers:
             worker.join(60 * SCALE)
             worker.kill()
@@ -119,7 +121,7 @@ def work_with_fault(folder, address, job, loop, role):
 
 def test_the_checksum_does_not_count_as_the_gradient_of_a_dropped_batch(tmp_path, address, name):
     for role in "first", "drops":
-        worker = FORKS.fork(work_with_fault, tmp_path, address, name, "steps", role)
+        worker = forkserver.fork(work_with_fault, tmp_path, address, name, "steps", role)
         worker.join(60 * SCALE)
         worker.kill()
         assert worker.exitcode == 0
