@@ -28,6 +28,7 @@ def pytest_configure():
     sys.path.append(f"{BUILD}/python")  # has the entry points
     prepend("PYTHONPATH", f"{ROOT}/client/python", f"{BUILD}/python")
     prepend("PATH", f"{BUILD}/bin", os.path.dirname(sys.executable))
+    os.environ["OPENBLAS_THREAD_TIMEOUT"] = "4"  # or a thread spins after each import of NumPy
     # A script's fork server has the script's imports. That of pytest would lack PyTorch, so each
     # process of a DataLoader would import it. Tests of the other methods name them.
     multiprocessing.set_start_method("fork", force=True)
@@ -50,6 +51,11 @@ def pytest_collection():
     finally:
         gc.freeze()
         gc.enable()
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_unconfigure():
+    gc.unfreeze()  # or nanobind would report the objects of Triton as leaks
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects

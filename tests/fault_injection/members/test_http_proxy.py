@@ -101,6 +101,7 @@ def test_the_direct_route_comes_first(pinger, proxy):
     assert has_answer and "through the proxy" not in output
 
 
+@pytest.mark.slow
 def test_a_proxy_that_hangs_does_not_hide_a_server_that_starts(cluster, pinger):
     cluster.server.shell(
         "nft 'table ip hole { chain in { type filter hook input priority 0; "

@@ -4,6 +4,7 @@
 import os
 import subprocess
 
+import pytest
 from server import Server
 from test_tls import SecureServer
 from tool import SECONDS, USAGE, Case, binary
@@ -34,6 +35,7 @@ class Settings(Case):
             timeout=SECONDS,
         )
 
+    @pytest.mark.slow
     def test_no_path_of_the_server_becomes_a_strange_file(self):
         for name in "state-dir identity unix port-file tls-cert tls-key tls-client-ca".split():
             variable = "GRADFOLDD_" + name.upper().replace("-", "_")
@@ -46,6 +48,7 @@ class Settings(Case):
                     self.assertRegex(done.stderr, f"cannot use {source} .*{cause}")
         self.assertEqual(os.listdir(self.folder), [])
 
+    @pytest.mark.slow
     def test_no_path_of_the_tool_becomes_a_strange_file(self):
         for path, cause in STRANGE_PATHS.items():
             for command in (

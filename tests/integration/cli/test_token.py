@@ -7,6 +7,7 @@ import re
 import subprocess
 import time
 
+import pytest
 from server import Server
 from test_tls import SecureServer, make_certificate, sign_certificate
 from test_tokens import narrow
@@ -142,6 +143,7 @@ class Tokens(Case):
         self.assertIn("was not issued by this server", self.error("jobs", GRADFOLD_TOKEN=other))
         self.run_tool("jobs", GRADFOLD_TOKEN=self.new())
 
+    @pytest.mark.slow
     def test_a_token_works_as_people_paste_and_save_it(self):
         token = self.new()
         for form in (

@@ -227,6 +227,7 @@ class MicroBatches(Disk, ServerCase):
                     job, [ones], round=round, worker=worker, sequence=batch, final=batch == 31
                 )
 
+    @pytest.mark.slow
     def test_pushes_pile_up_neither_in_memory_nor_on_the_disk(self):
         if has_sanitizer(binary()):
             self.skipTest("a sanitizer keeps freed memory")

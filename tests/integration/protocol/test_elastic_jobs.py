@@ -7,6 +7,7 @@ import random
 import shutil
 import struct
 
+import pytest
 import test_disk
 import test_tokens
 import wire
@@ -782,6 +783,7 @@ class BlobsOnDisk(test_disk.Disk, ElasticCase):
     def send_pulls(self, conn, state):
         return [conn.send("pull", job=self.job, blob=blob_of(data)) for data in state]
 
+    @pytest.mark.slow
     def test_a_checkpoint_can_be_larger_than_the_memory(self):
         state = self.new_state(300)
         self.save(0, state)

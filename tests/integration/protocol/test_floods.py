@@ -188,7 +188,6 @@ class Turns(unittest.TestCase):
         self.assertIn(b" 200 ", answer[: costly.recv_into(answer)])
 
     @pytest.mark.slow
-    @pytest.mark.ci
     def test_many_descriptors_are_counted_only_once_a_second(self):
         """A slow machine only raises the bound."""
         for _ in range(300):

@@ -9,6 +9,7 @@ import tempfile
 from fractions import Fraction
 
 import exact
+import pytest
 import wire
 from case import ServerCase, push_message, tensor
 from server import Server, binary, has_sanitizer, wait_until
@@ -325,6 +326,8 @@ class Stored(WeightsCase):
         self.assertEqual(self.values(self.newest(job, [0], rows=[row_ids(0, [5])])), [[1500]])
         self.expect(self.conn.call("delete_job", job=job), OK)
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_random_trainings_with_kills_have_the_exact_weights(self):
         for seed in range(int(os.environ.get("WEIGHTS_SEEDS", "12"))):
             with self.subTest(seed=seed):

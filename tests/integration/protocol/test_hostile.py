@@ -103,6 +103,8 @@ class UnreadTest(ServerCase):
         self.accept(job, [tensor(0, data=data)], round=round, final=True)
         self.pull_closed(job, round)
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_unread_pulls_do_not_keep_memory_from_other_jobs(self):
         unread = self.vector_job(self.ELEMENTS, retain_rounds=1)
         victim = self.vector_job(self.ELEMENTS, retain_rounds=1)
@@ -237,7 +239,6 @@ class WaitingHeaderTest(ServerCase):
     OPTIONS = ("--io-threads", "1", "--idle-timeout", "400ms")
 
     @pytest.mark.slow
-    @pytest.mark.ci
     def test_a_client_whose_long_header_waits_gets_heartbeats(self):
         """No header waits if this program sends more slowly than the server reads. Then it tries
         again. The server also closes a connection if this program stops inside of a header."""

@@ -422,6 +422,7 @@ class BorrowedMemory(MemoryCase):
         if not has_sanitizer(binary()):
             self.assertLess(self.peak_bytes() - before, memory)
 
+    @pytest.mark.slow
     def test_large_pushes_get_the_memory_of_small_ones(self):
         memory, small = 128 * MIB, 48 * KIB
         self.start(memory)

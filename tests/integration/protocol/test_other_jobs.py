@@ -127,7 +127,6 @@ class Keys(ServerCase):
     OPTIONS = ("--memory", "16MiB")
 
     @pytest.mark.slow
-    @pytest.mark.ci
     def test_the_keys_of_a_job_leave_the_room_of_another_one(self):
         good, parts = self.vector_job(), [str(i) for i in range(20)]
         for part in parts:

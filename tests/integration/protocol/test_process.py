@@ -14,6 +14,7 @@ import threading
 import time
 import unittest
 
+import pytest
 import wire
 from case import push_message, tensor
 from server import Server, binary, has_sanitizer, wait_until
@@ -421,6 +422,7 @@ class Listeners(unittest.TestCase):
 
             wait_until(is_limited, "lines are left out")
 
+    @pytest.mark.slow
     def test_the_log_has_a_burst_of_lines_and_then_ten_a_second(self):
         began = time.monotonic()
         with Server() as server, contextlib.closing(server.connect()) as conn:

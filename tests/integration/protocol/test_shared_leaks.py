@@ -9,6 +9,7 @@ import socket
 import unittest
 
 import exact
+import pytest
 import wire
 from case import push_message, tensor
 from server import Server
@@ -183,6 +184,7 @@ class Leaks(SharedCase):
 class Neighbours(SharedCase):
     OPTIONS = ("--threads", "1")
 
+    @pytest.mark.slow
     def test_a_large_copy_keeps_nobody_waiting(self):
         """While one thread copies, the I/O loop answers other requests."""
         large = 64 << 20  # elements; 256 MiB

@@ -3,6 +3,7 @@
 GRADFOLD_TEST_OTHER_TREE names another source tree with a build in build/release. Its server and
 client are then mixed with ours. That includes shared memory, which recordings do not."""
 
+import functools
 import hashlib
 import os
 import runpy
@@ -24,6 +25,8 @@ OTHER_TREE = os.environ.get("GRADFOLD_TEST_OTHER_TREE")
 RECORDINGS = sorted(Path(HERE, "recorded").glob("*.tar.gz"))
 FORMAT_AT = 8  # the byte of the file `log` at which the number of its format begins
 
+read_recording = functools.cache(Recording)
+
 
 @pytest.fixture
 def build():
@@ -44,7 +47,7 @@ def own_recording(tmp_path_factory):
 
 @pytest.fixture(params=[*RECORDINGS, None], ids=lambda path: path.name if path else "own")
 def old(request):
-    return Recording(request.param or request.getfixturevalue("own_recording"))
+    return read_recording(request.param or request.getfixturevalue("own_recording"))
 
 
 def awaits_initial_weights(reply):
@@ -119,7 +122,7 @@ def test_the_client_works_with_an_old_server(build, old, half):
 
 def test_each_export_of_weights_is_imported(build, own_recording, tmp_path):
     for path in *RECORDINGS, own_recording:
-        if "HeldWeights" not in Recording(path).halves["before"]:
+        if "HeldWeights" not in read_recording(path).halves["before"]:
             continue
         subprocess.run(["tar", "-xzf", path, "-C", tmp_path, EXPORT], check=True)
         with state_folder() as state, build.serve(state) as server:
@@ -133,7 +136,7 @@ def test_each_export_of_weights_is_imported(build, own_recording, tmp_path):
 
 def test_each_spread_job_is_continued(build, own_recording):
     for path in *RECORDINGS, own_recording:
-        if "HeldWeights" not in Recording(path).halves["before"]:
+        if "HeldWeights" not in read_recording(path).halves["before"]:
             continue
         with state_folder() as folder:
             command = "tar", "-xzf", path, "-C", folder, "--no-same-owner", "shares"

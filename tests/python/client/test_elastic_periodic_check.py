@@ -84,6 +84,7 @@ def differences(caplog):
 # -- Sound programs -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_schedule_adds_less_than_one_percent(client, name):
     """Four micro-batches are a worker's share if four workers divide 16."""
     worker = Worker(client, name, repeat_first_microbatch=False).run(1000)
@@ -160,6 +161,7 @@ class MemoryBank:
         return gradient + np.mean(self.bank, axis=0) if step >= self.first_step else gradient
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_step, found_in", [(0, 1), (7, 8), (70, 128)])
 def test_a_memory_of_earlier_batches_causes_one_warning(
     client, name, differences, first_step, found_in

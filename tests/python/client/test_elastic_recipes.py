@@ -59,6 +59,7 @@ def bits(names):
     return [weight.detach().numpy().tobytes() for net in nets for weight in net.parameters()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", RECIPES)
 @pytest.mark.usefixtures("pushes_alone")
 def test_a_recipe_has_the_same_bits_after_a_kill(client, caplog, job):

@@ -85,6 +85,7 @@ def test_each_variable_of_the_reference_is_in_the_table():
             environment.parse(variable, "1\r", variable)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "option, variable, value, message",
     [

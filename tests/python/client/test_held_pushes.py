@@ -68,6 +68,8 @@ def begin(client, worker, job="j", number=0, **options):
     return client.push_pull_async(job, number, worker, 0, gradient(worker, number), **options)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @TRANSPORTS
 @pytest.mark.parametrize("checksum", [False, True])
 def test_a_round_stores_only_its_sums_and_a_restart_has_them(rig, is_shared, checksum):

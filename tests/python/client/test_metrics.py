@@ -52,6 +52,7 @@ def test_the_example_reads_the_mean_of_all_workers(client, name, running, addres
     assert curves.means(weighted) == {"a": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["tensorboard", "wandb"])
 @pytest.mark.sampled
 def test_curves_are_copied(client, name, running, tmp_path, target):

@@ -226,6 +226,7 @@ def test_a_signal_handler_may_cancel_at_any_place(client, job, call, is_complete
     assert place > 3
 
 
+@pytest.mark.slow
 def test_a_signal_handler_may_cancel_a_push_at_any_place_of_close(address, name):
     for place in itertools.count():
         client = gradfold.connect(address)

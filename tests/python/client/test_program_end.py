@@ -78,6 +78,7 @@ ENDS_WITH_A_REFUSED_PUSH = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("end", ENDS_WITH_A_REFUSED_PUSH)
 def test_the_status_is_0_only_if_the_program_has_got_the_error(
     tmp_path, client, address, name, end
@@ -122,6 +123,7 @@ HASTY_ENDS["exit 0 in a pull"] = INTERRUPT + "client.pull(job, 0)"
 HASTY_ENDS["exit 0 in a wait"] = INTERRUPT + "client.pull_async(job, 0).wait()"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("end", HASTY_ENDS)
 def test_a_failure_or_a_signal_does_not_wait_for_a_stalled_push(
     tmp_path, running, client, address, name, end
@@ -149,6 +151,7 @@ ORDERLY_ENDS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("end", [*ORDERLY_ENDS, *HASTY_ENDS])
 def test_only_an_orderly_end_says_goodbye(tmp_path, client, address, name, end):
     """The round waits for a worker that has vanished during its pull."""
@@ -170,6 +173,7 @@ client.ping()
     assert client.pull(job, 0)["w"].tolist() == [2, 2]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 @pytest.mark.parametrize("end, status", [("sys.exit(0)", 0), ("sys.exit(3)", 3), ("{}[0]", 1)])
 def test_a_child_process_says_goodbye_unless_it_fails(

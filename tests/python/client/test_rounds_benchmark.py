@@ -12,7 +12,6 @@ BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_each_row_gets_a_cpu_time_and_a_wall_time():
     rows = [
         "3x4K,calls=each",

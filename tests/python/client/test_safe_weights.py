@@ -121,6 +121,7 @@ def test_a_job_without_room_for_two_snapshots_is_refused(disk):
         create(client, "second")
 
 
+@pytest.mark.slow
 def test_a_job_trains_in_the_least_room_that_is_accepted():
     with (
         contextlib.closing(SmallDisk("tmpfs", "16M")) as disk,
@@ -137,6 +138,8 @@ def test_a_job_trains_in_the_least_room_that_is_accepted():
         assert right_version(client) == 1500
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("size, count", [("12M", 100), ("24M", 500), ("40M", 8000)])
 def test_a_table_that_has_filled_the_disk_still_trains_its_rows(size, count):
     def push(first):
@@ -214,6 +217,8 @@ def test_the_memory_of_a_fold_counts_for_its_push():
 # -- Restarts --
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("moment", ["5 1", "7 1", "8 1", "8 2", "8 4", "10 1", "12 1", "12 3"])
 def test_a_kill_in_each_phase_of_a_snapshot_loses_nothing(tmp_path, moment):
     """A snapshot is four long writes and a record. The third has the slot of the first."""
@@ -379,6 +384,8 @@ def outcome_of_damage(folder, last):
     return outcomes[0]
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_no_bad_bit_of_the_log_lets_a_worker_train_an_older_model(trained, tmp_path):
     original, last = trained
     used = np.flatnonzero(np.fromfile(original / "log", np.uint8))

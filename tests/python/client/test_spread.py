@@ -95,6 +95,8 @@ def bits(sums):
     return sums.round, arrays, dict(sums.contributions), dict(sums.weights)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(12))
 def test_sums_have_the_bits_of_one_server(servers, client, name, seed):
     random = np.random.default_rng(seed)

@@ -44,6 +44,8 @@ def work(address, worker, begun, acknowledged, repeats):
             acknowledged[step * WORKERS + worker] = 1
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("repeats", [True, False])
 def test_nothing_counts_twice_and_no_acknowledged_push_is_lost(tmp_path, repeats):
     chance = random.Random(repeats)

@@ -146,6 +146,8 @@ def tensors_of(path):
     return tensors
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(8))
 def test_any_number_of_servers_gives_the_same_bits_and_files(
     servers, address, client, name, tmp_path, seed
@@ -418,6 +420,7 @@ def test_a_loader_keeps_its_place_while_the_other_shares_are_filled():
             assert sorted(threads.map(create, range(2))) == [False, True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n_servers", [1, 2])
 def test_the_creators_of_a_large_table_wait_beyond_their_timeout(servers, name, n_servers):
     table = Node("table", (n_servers << 20, 32), rows=1, init=Uniform(0, 1, seed=1))

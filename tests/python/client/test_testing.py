@@ -222,6 +222,7 @@ def test_afterwards():
     run_pytest(tmp_path, tests, before="import gradfold, _gradfold_startup")
 
 
+@pytest.mark.slow
 def test_the_teardown_of_an_earlier_fixture_still_has_its_patches(tmp_path):
     tests = f"""
 import os, pathlib, pytest, unittest.mock

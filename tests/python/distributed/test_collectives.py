@@ -198,6 +198,7 @@ def overflow(rank):
         assert torch.equal(part, wanted), (dtype, part)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_private", [False, True])
 def test_a_sum_is_infinite_only_if_that_of_all_ranks_is(far, name, is_private):
     ranks.run(overflow, [3, 2], None if is_private else far.where, name)

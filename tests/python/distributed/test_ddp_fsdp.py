@@ -4,6 +4,7 @@
 import functools
 import math
 
+import pytest
 import ranks
 from proxy import Proxy
 from ranks import dist, torch
@@ -111,6 +112,7 @@ def two_by_two(rank):
     ]
 
 
+@pytest.mark.slow
 def test_machines_add_first_also_in_a_mesh(far, name):
     assert ranks.run(two_by_two, [2, 2], far.where, name) == [["gradfold"] * 3] * 4
 
@@ -147,6 +149,7 @@ def one_call(call, rank):
         }[call]()
 
 
+@pytest.mark.slow
 def test_the_link_of_a_machine_carries_only_what_is_needed(far, name):
     """Megabytes in both directions together, for two machines with two ranks each."""
     needed = {

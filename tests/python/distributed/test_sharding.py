@@ -104,6 +104,7 @@ def few_bits(steps, length, rank):
     return mean, last, metric, sha_of(model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire, step", [("bf16", 1 / 256), ("int8", 1 / 127), ("int4", 1 / 7)])
 def test_ddp_loses_no_small_element_and_rounds_only_gradients(servers, name, wire, step):
     steps, length = 100, 70_001

@@ -278,6 +278,7 @@ def steps_with_threads(_, activation_megabytes):
     return steps, any("lacks room" in line for line in lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "activation_megabytes, expected", [(30, ({3, 4, 5, 6}, False)), (70, ({3, 4}, True))]
 )
@@ -302,6 +303,7 @@ def fill_the_device_within_a_step(_):
     return len(threads), sum("memory has run out" in line for line in lines)
 
 
+@pytest.mark.slow
 def test_a_copy_without_memory_is_pushed_as_before():
     assert call(fill_the_device_within_a_step, FAKECUDA_MEGABYTES="120") == (0, 1)
 

@@ -71,6 +71,7 @@ def test_a_changed_file_is_refused_and_named(project, file, part):
     assert f"its {part}. For a new training, choose a new job name" in project.run()
 
 
+@pytest.mark.slow
 def test_other_arguments_get_the_result_only_with_the_override_of_its_step(project):
     project.run()
     assert "set GRADFOLD_CONTINUE_ANYWAY=3" in project.run("--rate=2")
@@ -117,6 +118,7 @@ def test_each_usual_way_to_succeed_counts(project, ending):
     assert "differs in its arguments" in project.run("--rate=2")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", FAILURES)
 @pytest.mark.sampled
 def test_the_code_that_saves_can_be_repaired(project, ending):
@@ -143,6 +145,7 @@ def test_a_checkpoint_directory_keeps_the_receipt(project, tmp_path):
     assert "a different program has got its result" in output
 
 
+@pytest.mark.slow
 def test_the_command_counts_its_own_status_and_keeps_the_receipt(tmp_path, monkeypatch):
     monkeypatch.delenv("GRADFOLD_SERVER", raising=False)
     path = f"{BUILD}/bin{os.pathsep}{os.environ['PATH']}"

@@ -89,6 +89,7 @@ def replay(folder):
     return weights
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("quorum", [1, 3])
 @pytest.mark.sampled
 def test_each_sum_is_applied_once_although_every_process_is_killed(tmp_path, quorum):

@@ -200,6 +200,7 @@ def test_a_model_stays_on_its_gpu(address, name):
 # -- Buffers ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_batch_norm_of_many_asynchronous_workers_can_be_evaluated(wrap):
     torch.manual_seed(0)
     first = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 1))

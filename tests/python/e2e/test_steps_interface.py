@@ -70,6 +70,7 @@ def has_result(address):
     return presence.has_result()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sampler", [GrowingEpochs, TooShort, TooLong])
 def test_the_epochs_end_with_the_data_for_all_workers(address, sampler):
     def new_worker():
@@ -103,6 +104,7 @@ def test_finish_ends_the_epochs_also_for_a_later_worker():
     assert hash_of(later.model) == hash_of(first.model)
 
 
+@pytest.mark.slow
 def test_a_second_until_gets_one_warning(caplog, capfd):
     worker = Worker()
     for epochs, warnings in (1, 0), (2, 1), (3, 0):
@@ -157,6 +159,7 @@ def with_holder(scaler, model, optimizer):
     return model, {"optimizer": optimizer, "holder": ScalerHolder(scaler)}, update
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prepare", [with_fabric, with_holder])
 def test_a_hidden_scaler_skips_overflows_and_survives_a_restart(prepare):
     def train(job, count):

@@ -76,6 +76,7 @@ def test_a_callback_with_a_state_ends_the_job(run, name):
     assert late.weights == first.weights == close_to(run(None, stop=stop))
 
 
+@pytest.mark.slow
 def test_only_a_callback_with_a_state_ends_an_epoch(run, name):
     run(
         name,
@@ -92,6 +93,7 @@ def test_a_stop_before_the_join_does_not_end_the_job(run, name):
     assert len(result.steps) == scripts.STEPS
 
 
+@pytest.mark.slow
 def test_a_skipped_epoch_reads_nothing_and_calls_no_callback(run, name):
     run(name, max_steps=40, stop=leaving_at(37), is_text=True)
     late = run(name, max_steps=40, is_text=True)
@@ -130,6 +132,7 @@ def test_generators_with_one_seed_stay_equal(run, name):
     assert run(name, data="paired generators").weights == close_to(run(None))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "data, advice, remedy",
     [
@@ -151,6 +154,7 @@ def test_train_can_be_called_again_after_an_interrupt(run, name):
 BEST = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -187,6 +191,7 @@ def test_an_existing_job_wins_against_a_later_checkpoint(run, name):
     assert "own state of step 9 is not used" in late.log and late.weights == close_to(plain)
 
 
+@pytest.mark.slow
 def test_workers_may_differ_only_in_what_changes_no_result(run, name):
     run(name, stop=leaving_at(2))
     run(name, model={"seed": 1}, refused="GRADFOLD_ANY_FIRST_WEIGHTS=1")
@@ -215,6 +220,7 @@ def test_an_array_that_depends_on_earlier_batches_is_refused(run, name, kind):
         run(name, refused="its steps change 'trainer.model.array'", **options)
 
 
+@pytest.mark.slow
 def test_a_worker_without_the_given_checkpoint_downloads_the_state_once(run, running, name):
     def sent_bytes():
         return float(

@@ -72,11 +72,13 @@ def train_with_kills(tmp_path, script, workers, last_version, option, creator=()
     return results
 
 
+@pytest.mark.slow
 def test_asynchronous_sgd_is_as_good_as_one_process(tmp_path):
     accuracy, alone = train_with_kills(tmp_path, "async_sgd.py", 3, 450, "--steps")
     assert accuracy > max(90, alone - 4)
 
 
+@pytest.mark.slow
 def test_fedadam_is_as_good_as_one_process(tmp_path):
     creator = "--create", "--quorum=2"
     accuracy, alone = train_with_kills(tmp_path, "federated.py", 4, 40, "--rounds", creator)

@@ -283,6 +283,7 @@ def test_a_list_of_members_that_cannot_be_rewritten_does_not_stay_valid(tmp_path
         Record.load(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_job_continues_after_a_nan_with_the_option_of_the_command(start):
     script = OWN_LOOP.replace("10**6", "6").replace("+= loop.mean()", "+= loop.mean() > 0")
     script = script.replace("numpy.ones(1)", "numpy.full(1, numpy.nan if step == 4 else 1.0)")
@@ -402,6 +403,7 @@ def test_a_program_in_c_that_finishes_gives_status_0(start):
     assert start("--job", "c-digits", *words).status() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [mounts.NFS, mounts.FUSE])
 @pytest.mark.sampled
 def test_a_remote_home_becomes_the_checkpoint_folder(start, tmp_path, kind):
@@ -461,6 +463,7 @@ def test_a_folder_keeps_the_job_or_says_that_it_cannot(start, tmp_path, fault, s
     assert status == 1 or list(tmp_path.glob("bucket/chat/step-00000020-*"))
 
 
+@pytest.mark.slow
 def test_a_resumed_worker_whose_folder_takes_no_file_is_an_error(start, tmp_path):
     mount = mounts.imitate(tmp_path / "bucket", mounts.FUSE, room=0)
     words = "--checkpoint-dir", "bucket", "python", "-c"
@@ -554,6 +557,7 @@ def test_a_port_in_use_is_named(start):
     assert re.search(f"cannot start the server: .*{address}", command.output())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_seeds_are_equal_on_all_workers_but_not_in_a_pool_or_a_repetition(
     start, running, tmp_path, method
@@ -615,6 +619,7 @@ def three_gpus(monkeypatch, tmp_path, caplog):
         yield ThreeGpus(server.address, tmp_path, "c-digits")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job_exists", [False, True], ids=["new job", "joining machine"])
 @pytest.mark.parametrize(
     "preparation, training",

@@ -43,6 +43,7 @@ def compiled(_):
     return [str(one.message) for one in caught if "Dynamo" in str(one.message)]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(torch.__version__ < "2.10", reason="cannot compile with Python 3.14")
 def test_the_compiler_does_not_trace_the_backend(far, name):
     """The forward pass of DDP broadcasts buffers."""
