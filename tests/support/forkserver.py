@@ -25,6 +25,7 @@ FRAMEWORK_MODULES = [
     "peft",
     "pytorch_lightning",
     "trl.trainer.sft_trainer",
+    "gradfold._trainer",
     "gradfold.torch",
     "gradfold.transformers",
 ]

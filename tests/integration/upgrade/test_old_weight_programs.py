@@ -50,7 +50,6 @@ def test_the_programs_of_a_guide_print_its_output(release, run, page):
     assert "".join(map(run, programs)) == blocks(release / page, "text")[0]
 
 
-@pytest.mark.exhaustive
 @releases_from([0, 20])
 def test_the_model_of_the_readme_learns_its_table(release, printed, run):
     pytest.importorskip("torch")

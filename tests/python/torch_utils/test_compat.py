@@ -3,7 +3,6 @@
 
 import datetime
 
-import pytest
 import ranks
 from ranks import dist, torch
 from torch.distributed import _functional_collectives as functional
@@ -36,6 +35,5 @@ def uses_of_a_group(rank):
     return reduced(torch.zeros(1)).item()
 
 
-@pytest.mark.slow
 def test_a_group_has_its_name_its_short_forms_and_can_be_compiled(far, name):
     assert ranks.run(uses_of_a_group, [1, 1], far.where, name) == [8, 8]

@@ -4,7 +4,6 @@
 import subprocess
 import sys
 
-import pytest
 from server import SCALE
 
 WAITS_IN_CPP = """
@@ -38,7 +37,6 @@ except KeyboardInterrupt:
 """
 
 
-@pytest.mark.slow
 def test_a_main_thread_that_cannot_handle_ctrl_c_counts_as_stuck():
     command = [sys.executable, "-c", WAITS_IN_CPP]
     output = subprocess.check_output(command, text=True, timeout=30 * SCALE)
