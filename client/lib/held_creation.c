@@ -64,7 +64,7 @@ static gf_code await_share(const struct creation *creation, uint32_t number, uin
     return code;
 }
 
-/* Without an admin's token, a client can only abandon a share: one that it is loading, or one that
+/* Without an admin's token, a client can only abandon a share: one that is loading, or one that
  * still has version 0. */
 static gf_code delete_share(const struct creation *creation, uint32_t number, uint64_t id,
                             bool abandons, gf_error *error)

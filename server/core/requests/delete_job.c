@@ -114,10 +114,12 @@ static bool may_abandon(const struct elastic_job *elastic)
            most(elastic_job_steps_done(elastic), elastic->saved_step) <= LIMIT_ABANDONED_STEPS;
 }
 
+/* The next creator may learn of a loader's death on another server, before this one notices it. */
 static bool is_unused_share(const struct part *part)
 {
     const struct round *open = round_open(part);
-    return part_is_share(part) && open->number == part->rules.holds_weights && open->pushes == 0;
+    const bool has_no_push = open->number == part->rules.holds_weights && open->pushes == 0;
+    return part_is_share(part) && (part->loader != NULL || has_no_push);
 }
 
 /* The other shares would be useless, and would keep their memory and the job's name. */

@@ -446,6 +446,21 @@ def test_the_shares_of_a_dead_creator_are_replaced(servers, pool, name):
     assert values(pool, pool.create_job(name, SMALL, initial={}, **HELD)) == [0]
 
 
+def test_a_share_is_replaced_while_its_dead_loader_still_seems_connected(servers, pool, name):
+    """The server of the first share has noticed the death, and that of the second has not."""
+    pool.create_job(name, SMALL, initial=ones(), **HELD)
+    by_address = {list_of([one]): one for one in servers}
+    first, second, _ = (by_address[share["server"]] for share in shares_of(servers, name))
+    with contextlib.closing(first.connect()) as connection:
+        connection.call("delete_job", job=name, abandon=True)
+    with contextlib.closing(second.connect()) as dead_loader:
+        dead_loader.call("hello", protocol=1, knows_optimizers=True)
+        spec = dead_loader.call("describe_job", job=name).result.job.spec
+        dead_loader.call("delete_job", job=name, abandon=True)
+        assert dead_loader.call("create_job", spec=spec).result.created
+        assert values(pool, pool.create_job(name, SMALL, initial={}, **HELD)) == [0]
+
+
 def run_backup_script(recipe, address, folder):
     """Runs one turn of the script that a recipe runs on a schedule."""
     text = (Path(__file__).parents[3] / "deploy" / recipe).read_text()
