@@ -65,9 +65,9 @@ static gf_code await_share(const struct creation *creation, uint32_t number, uin
 }
 
 /* Without an admin's token, a client can only abandon a share: one that is loading, or one that
- * still has version 0. */
+ * still has version 0. cleans_up: the creation has failed, perhaps by a timeout or an interrupt. */
 static gf_code delete_share(const struct creation *creation, uint32_t number, uint64_t id,
-                            bool abandons, gf_error *error)
+                            bool abandons, bool cleans_up, gf_error *error)
 {
     gf_client *client = creation->loading.client;
     const char *name = creation->loading.args->name;
@@ -79,9 +79,10 @@ static gf_code delete_share(const struct creation *creation, uint32_t number, ui
     Gradfold__V1__Request *message = REQUEST(delete_job, DELETE_JOB, &delete);
     SET(message, job_id, id);
     gf_op *op = nullptr;
-    gf_code code = call_submit(client, link, message, ABANDON_MS, &op, error);
-    if (code == GF_OK && (code = op_wait_uninterrupted(op)) != GF_OK)
-        gf_op_wait(op, error);
+    const uint32_t timeout_ms = cleans_up ? ABANDON_MS : creation->loading.args->timeout_ms;
+    gf_code code = call_submit(client, link, message, timeout_ms, &op, error);
+    if (code == GF_OK)
+        code = cleans_up ? op_wait_uninterrupted(op) : gf_op_wait(op, error);
     gf_op_free(op);
     if (code == GF_DEADLINE_EXCEEDED) /* the end of the connection deletes a loading share, too */
         call_disconnect(client, link);
@@ -97,7 +98,7 @@ static gf_code make_share(struct creation *creation, uint32_t number, gf_error *
     gf_code code = GF_OK;
     if (creation->survey.ids[number] != 0)
         code = delete_share(creation, number, creation->survey.ids[number],
-                            creation->loading.args->initial_version == 0, error);
+                            creation->loading.args->initial_version == 0, false, error);
     if (code == GF_OK)
         code = ask_for_share(creation, number, 0, &job, &loaded_bytes, error);
     if (code == GF_OK && job->created)
@@ -126,7 +127,7 @@ static gf_code load_shares(struct creation *creation, gf_error *error)
     const bool is_import = creation->loading.args->initial_version > 0;
     for (uint32_t i = n; code != GF_OK && i-- > 0;)
         if (ids[i] != 0)
-            delete_share(creation, i, ids[i], !is_import || i == 0 || i >= n_ended, nullptr);
+            delete_share(creation, i, ids[i], !is_import || i == 0 || i >= n_ended, true, nullptr);
     return code;
 }
 

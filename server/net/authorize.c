@@ -1,6 +1,7 @@
 /* What the client of a connection may do. */
 #include <time.h>
 
+#include "core/requests/delete_job.h"
 #include "core/rounds/jobs.h"
 #include "core/rounds/partial_sums.h"
 #include "net/connection.h"
@@ -74,8 +75,7 @@ static bool can_delete(const struct health_check *health_check)
            health_check->run != 0;
 }
 
-/* loads: the client is still sending the initial weights of the event's part. */
-static struct access access_of(const struct event *event, bool loads)
+static struct access access_of(const struct event *event, bool undoes_creation)
 {
     switch (event->kind) {
     case EVENT_CREATE_JOB:
@@ -88,7 +88,7 @@ static struct access access_of(const struct event *event, bool loads)
         return (struct access){can_delete(event->health_check) ? VERB_PART : VERB_READ, event->job,
                                0};
     case EVENT_DELETE_JOB:
-        if (event->abandons && loads)
+        if (undoes_creation)
             return (struct access){VERB_CREATE, event->job, 0};
         return (struct access){is_named(event->part) || event->when_needed || event->abandons
                                    ? VERB_PART
@@ -132,16 +132,16 @@ static enum code authorize_announcement(const struct connection *c, struct error
                      "cannot announce a member: that needs the job's secret, and not a token");
 }
 
-/* Only this connection's own requests make it a loader, or end that without deleting the part. */
-static bool is_loader(struct connection *c, const struct event *event)
+/* The core checks that again, so it keeps a share that gets its first push meanwhile. */
+static bool undoes_a_creation(struct connection *c, const struct event *event)
 {
-    if (event->kind != EVENT_DELETE_JOB)
+    if (event->kind != EVENT_DELETE_JOB || !event->abandons)
         return false;
     uv_mutex_lock(c->net->config.mutex);
     const struct part *part = parts_find(c->net->config.core, event->job, event->part);
-    const bool loads = part != NULL && part->loader == &c->peer;
+    const bool undoes = part != NULL && creator_may_abandon(part, &c->peer);
     uv_mutex_unlock(c->net->config.mutex);
-    return loads;
+    return undoes;
 }
 
 enum code authorize_request(struct connection *c, const struct event *event, struct error *error)
@@ -150,7 +150,7 @@ enum code authorize_request(struct connection *c, const struct event *event, str
         if (authorize_announcement(c, error) != CODE_OK)
             return error->code;
     }
-    struct access asked = access_of(event, is_loader(c, event));
+    struct access asked = access_of(event, undoes_a_creation(c, event));
     const enum code code = decide(c, &asked, error);
     if (code != CODE_OK || event->kind != EVENT_PUSH || !event->offer->has_partial_sum)
         return code;

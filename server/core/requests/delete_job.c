@@ -114,12 +114,15 @@ static bool may_abandon(const struct elastic_job *elastic)
            most(elastic_job_steps_done(elastic), elastic->saved_step) <= LIMIT_ABANDONED_STEPS;
 }
 
-/* The next creator may learn of a loader's death on another server, before this one notices it. */
-static bool is_unused_share(const struct part *part)
+bool creator_may_abandon(const struct part *part, const struct peer *peer)
 {
+    if (!part_is_share(part))
+        return part->loader == peer;
+    /* Another server may have noticed a loader's death before this one. */
+    if (part->loader != NULL)
+        return true;
     const struct round *open = round_open(part);
-    const bool has_no_push = open->number == part->rules.holds_weights && open->pushes == 0;
-    return part_is_share(part) && (part->loader != NULL || has_no_push);
+    return open->number == part->rules.holds_weights && open->pushes == 0;
 }
 
 /* The other shares would be useless, and would keep their memory and the job's name. */
@@ -147,12 +150,8 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
     struct part *named = parts_need(core, event->job, event->part, reply);
     if (named == NULL)
         return;
-    if (event->abandons && named->loader == event->peer) {
-        remove_part_in_use(core, update, named, "its creator could not send the initial weights");
-        return;
-    }
-    if (event->abandons && is_unused_share(named)) {
-        remove_part_in_use(core, update, named, "another server has refused its share");
+    if (event->abandons && creator_may_abandon(named, event->peer)) {
+        remove_part_in_use(core, update, named, "its creation has failed");
         return;
     }
     if (!event->abandons && check_reaches_all_shares(named, event, &reply->error) != CODE_OK)

@@ -246,6 +246,36 @@ class Rights(TokenCase):
         self.assertEqual(worker.call("delete_job", job="w", part="p").code, PERMISSION_DENIED)
         self.assertEqual(self.greet(self.root)[0].call("delete_job", job="w", part="p").code, OK)
 
+    def test_any_worker_abandons_a_share_until_its_first_push(self):
+        token = narrow(self.root, "role=worker", "worker=0")
+        loader = self.greet(token, knows_optimizers=True)[0]
+        other = self.greet(narrow(self.root, "role=worker", "worker=1"))[0]
+        reader = self.greet(narrow(self.root, "role=reader"))[0]
+        nodes = [node(F32, [1]), node(F32, [1])]  # a slice, and the whole node
+        spec = new("JobSpec", name="s", nodes=nodes, world_size=2, holds_weights=True)
+        spec = spec.copy(quorum=1, spread=new("Spread", servers=2, model_nodes=1))
+
+        def push(**fields):
+            message, body = push_message("s", [tensor(0, [1])], **fields)
+            request = new("Request", id=loader.take_id(), push=message, spread=True)
+            loader.send_raw(wire.frame(request.encode(), body))
+            reply = loader.wait(request.id)
+            self.assertEqual(reply.code, OK, reply)
+
+        def has_version():
+            return loader.call("describe_job", job="s").result.job.has("version")
+
+        for pushes, code in (0, OK), (1, OK), (2, PERMISSION_DENIED):
+            created = loader.call("create_job", spec=spec)
+            self.assertEqual(created.code, OK, created)
+            if pushes > 0:
+                push(initial=True, final=True)
+                wait_until(has_version, "the stored weights")
+            if pushes > 1:
+                push(round=1, worker=0)
+            for client, wanted in (reader, PERMISSION_DENIED), (other, code):
+                self.assertEqual(client.call("delete_job", job="s", abandon=True).code, wanted)
+
 
 class Stored(WeightsCase):
     @classmethod

@@ -68,10 +68,11 @@ class TokenCase(unittest.TestCase):
     def tearDownClass(cls):
         cls.server.stop()
 
-    def greet(self, token, code=OK):
+    def greet(self, token, code=OK, **fields):
         conn = SecureConnection(self.server, greets=False)
         self.addCleanup(conn.close)
-        reply = conn.call("hello", protocol=1, **({} if token is None else {"token": token}))
+        fields |= {} if token is None else {"token": token}
+        reply = conn.call("hello", protocol=1, **fields)
         self.assertEqual(wire.CODES[reply.code], wire.CODES[code], (token, reply))
         if code != OK:
             self.assertTrue(conn.ended())

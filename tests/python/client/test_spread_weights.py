@@ -8,12 +8,14 @@ import os
 import re
 import shutil
 import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
 import pytest
 import tensor_file
+import wire
 from harness import BUILD, checked_server, list_of
 from pages import pasted
 from proxy import Proxy
@@ -459,6 +461,32 @@ def test_a_share_is_replaced_while_its_dead_loader_still_seems_connected(servers
         dead_loader.call("delete_job", job=name, abandon=True)
         assert dead_loader.call("create_job", spec=spec).result.created
         assert values(pool, pool.create_job(name, SMALL, initial={}, **HELD)) == [0]
+
+
+class SlowToDelete(Proxy):
+    deletions = 0
+
+    def _deliver(self, pair, source, to, data):
+        if source is pair[0] and not self.deletions:
+            if wire.decode("Request", data[wire.PREFIX.size :]).has("delete_job"):
+                self.deletions += 1
+                time.sleep(2.5)  # a failed creator waits only 2 s for its own clean-up
+        super()._deliver(pair, source, to, data)
+
+
+def test_a_creator_waits_for_the_deletion_of_a_dead_creators_share(servers, name):
+    with gradfold.connect(list_of(servers[:2])) as client:
+        client.create_job(name, SMALL, initial={}, **HELD)
+    [job] = json.loads(ctl(list_of(servers[:2]), "status", "--json", name))["jobs"]
+    [address] = [share["server"] for share in job["spread"]["held"] if share["share"] == 0]
+    first, second = sorted(servers[:2], key=lambda one: list_of([one]) != address)
+    with contextlib.closing(first.connect()) as connection:
+        connection.call("delete_job", job=name, abandon=True)
+    with SlowToDelete(second.address) as proxy:
+        addresses = [proxy.address if one is second else address for one in servers[:2]]
+        with gradfold.connect(",".join(addresses), shared_memory=False) as client:
+            assert values(client, client.create_job(name, SMALL, initial=ones(), **HELD)) == [1]
+    assert proxy.deletions == 1
 
 
 def run_backup_script(recipe, address, folder):
