@@ -142,6 +142,8 @@ static bool shows_whole_job(const struct shares *shares, uint32_t i)
 {
     const Gradfold__V1__JobStatus *status = shares->status[i];
     const Gradfold__V1__RoundStatus *open = open_round_of(status);
+    if (status->is_damaged) /* its pushes may be lost */
+        return true;
     if (!status->spec->holds_weights)
         return open->round > 0 || open->pushes > 0;
     if (is_loading(status) || (shares->status[0] != nullptr && is_loading(shares->status[0])))

@@ -311,6 +311,7 @@ struct peer {
     bool lacks_optimizers;   /* the client has not sent Hello.knows_optimizers */
     bool reads_only;         /* the client's token does not allow pushes */
     bool is_no_admin;        /* the client's token does not allow the deletion of jobs */
+    bool lacks_workers;      /* the client's token is for only some workers */
     bool has_loaded_weights; /* the peer is or was part.loader */
     bool has_exported;       /* the peer is or was part.exporter */
     struct list pieces;      /* struct pulled_copy.of_peer: at most one, until it is sent */

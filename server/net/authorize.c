@@ -1,8 +1,6 @@
 /* What the client of a connection may do. */
 #include <time.h>
 
-#include "core/requests/delete_job.h"
-#include "core/rounds/jobs.h"
 #include "core/rounds/partial_sums.h"
 #include "net/connection.h"
 #include "net/handshake.h"
@@ -53,6 +51,7 @@ enum code authorize_hello(struct connection *c, const char *token, struct error 
         (struct name_scope){v->rights.job, v->rights.job_bytes + !v->rights.job_goes_on};
     c->peer.reads_only = v->rights.role < ROLE_WORKER;
     c->peer.is_no_admin = v->rights.role < ROLE_ADMIN;
+    c->peer.lacks_workers = v->rights.worker_min > 0 || v->rights.worker_max < UINT32_MAX;
     if (code == CODE_OK && log_takes(c->net->config.log, LOG_LEVEL_INFO))
         log_info(c->net->config.log, LOG_GROUP_ACCESS, "admitted",
                  LOG_TEXT("who", log_if_set(v->note)), LOG_TEXT("token", log_if_set(v->id)),
@@ -75,7 +74,7 @@ static bool can_delete(const struct health_check *health_check)
            health_check->run != 0;
 }
 
-static struct access access_of(const struct event *event, bool undoes_creation)
+static struct access access_of(const struct event *event)
 {
     switch (event->kind) {
     case EVENT_CREATE_JOB:
@@ -88,12 +87,10 @@ static struct access access_of(const struct event *event, bool undoes_creation)
         return (struct access){can_delete(event->health_check) ? VERB_PART : VERB_READ, event->job,
                                0};
     case EVENT_DELETE_JOB:
-        if (undoes_creation)
+        if (event->abandons) /* the core asks for more unless that only undoes a creation */
             return (struct access){VERB_CREATE, event->job, 0};
-        return (struct access){is_named(event->part) || event->when_needed || event->abandons
-                                   ? VERB_PART
-                                   : VERB_DELETE,
-                               event->job, 0};
+        return (struct access){
+            is_named(event->part) || event->when_needed ? VERB_PART : VERB_DELETE, event->job, 0};
     case EVENT_PUSH:
         if (event->offer->is_initial) /* they are no worker's, and only the creator may send them */
             return (struct access){VERB_CREATE, event->offer->job, 0};
@@ -132,25 +129,13 @@ static enum code authorize_announcement(const struct connection *c, struct error
                      "cannot announce a member: that needs the job's secret, and not a token");
 }
 
-/* The core checks that again, so it keeps a share that gets its first push meanwhile. */
-static bool undoes_a_creation(struct connection *c, const struct event *event)
-{
-    if (event->kind != EVENT_DELETE_JOB || !event->abandons)
-        return false;
-    uv_mutex_lock(c->net->config.mutex);
-    const struct part *part = parts_find(c->net->config.core, event->job, event->part);
-    const bool undoes = part != NULL && creator_may_abandon(part, &c->peer);
-    uv_mutex_unlock(c->net->config.mutex);
-    return undoes;
-}
-
 enum code authorize_request(struct connection *c, const struct event *event, struct error *error)
 {
     if (event->kind == EVENT_HEALTH_CHECK && event->health_check->member != NULL) {
         if (authorize_announcement(c, error) != CODE_OK)
             return error->code;
     }
-    struct access asked = access_of(event, undoes_a_creation(c, event));
+    struct access asked = access_of(event);
     const enum code code = decide(c, &asked, error);
     if (code != CODE_OK || event->kind != EVENT_PUSH || !event->offer->has_partial_sum)
         return code;

@@ -114,7 +114,8 @@ static bool may_abandon(const struct elastic_job *elastic)
            most(elastic_job_steps_done(elastic), elastic->saved_step) <= LIMIT_ABANDONED_STEPS;
 }
 
-bool creator_may_abandon(const struct part *part, const struct peer *peer)
+/* True for a part that the peer is loading, and for a share that is loading or never had a push. */
+static bool creator_may_abandon(const struct part *part, const struct peer *peer)
 {
     if (!part_is_share(part))
         return part->loader == peer;
@@ -122,7 +123,7 @@ bool creator_may_abandon(const struct part *part, const struct peer *peer)
     if (part->loader != NULL)
         return true;
     const struct round *open = round_open(part);
-    return open->number == part->rules.holds_weights && open->pushes == 0;
+    return !part->is_damaged && open->number == part->rules.holds_weights && open->pushes == 0;
 }
 
 /* The other shares would be useless, and would keep their memory and the job's name. */
@@ -152,6 +153,11 @@ void remove_job_request(struct core *core, const struct event *event, struct upd
         return;
     if (event->abandons && creator_may_abandon(named, event->peer)) {
         remove_part_in_use(core, update, named, "its creation has failed");
+        return;
+    }
+    if (event->abandons && event->peer->lacks_workers) {
+        error_set(&reply->error, CODE_PERMISSION_DENIED,
+                  "cannot abandon job '%.200s': that needs a token for all workers", event->job);
         return;
     }
     if (!event->abandons && check_reaches_all_shares(named, event, &reply->error) != CODE_OK)

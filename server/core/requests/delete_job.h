@@ -4,9 +4,6 @@
 #include "core/core.h"
 #include "core/rounds/round.h"
 
-/* True for a part that the peer is loading, and for a share that is loading or never had a push. */
-bool creator_may_abandon(const struct part *part, const struct peer *peer);
-
 void remove_job_request(struct core *core, const struct event *event, struct update *update,
                         struct reply *reply);
 void remove_part(struct core *core, struct part *part);

@@ -891,6 +891,13 @@ class Rights(test_tokens.TokenCase):
             ):
                 self.assertEqual(self.is_allowed(rules, op, **fields), allowed, (rules, op))
 
+    def test_a_token_for_some_workers_abandons_no_elastic_job(self):
+        everyone = self.greet(test_tokens.narrow(self.root, "role=worker"))[0]
+        one = self.greet(test_tokens.narrow(self.root, "role=worker", "worker=0"))[0]
+        self.assertEqual(everyone.call("create_job", spec=training_spec("young")).code, OK)
+        for client, code in (one, wire.PERMISSION_DENIED), (everyone, OK):
+            self.assertEqual(client.call("delete_job", job="young", abandon=True).code, code)
+
     def test_a_token_for_some_workers_must_cover_the_whole_share(self):
         for first, microbatches, allowed in ((2, 2, True), (1, 2, False), (3, 2, False)):
             partial = new("PartialSum", microbatches=microbatches)

@@ -265,6 +265,7 @@ class Rights(TokenCase):
         def has_version():
             return loader.call("describe_job", job="s").result.job.has("version")
 
+        self.assertEqual(other.call("delete_job", job="s", abandon=True).code, NOT_FOUND)
         for pushes, code in (0, OK), (1, OK), (2, PERMISSION_DENIED):
             created = loader.call("create_job", spec=spec)
             self.assertEqual(created.code, OK, created)

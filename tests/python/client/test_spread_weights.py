@@ -3,6 +3,7 @@
 """Held weights that are spread over a pool. One server with the same pushes is the oracle."""
 
 import contextlib
+import functools
 import json
 import os
 import re
@@ -16,10 +17,10 @@ import numpy as np
 import pytest
 import tensor_file
 import wire
-from harness import BUILD, checked_server, list_of
+from harness import BUILD, checked_server, list_of, restart
 from pages import pasted
 from proxy import Proxy
-from server import SCALE, wait_until
+from server import SCALE, parse_address, wait_until
 
 import gradfold
 from gradfold import Node, Rows, Uniform, optim
@@ -487,6 +488,35 @@ def test_a_creator_waits_for_the_deletion_of_a_dead_creators_share(servers, name
         with gradfold.connect(",".join(addresses), shared_memory=False) as client:
             assert values(client, client.create_job(name, SMALL, initial=ones(), **HELD)) == [1]
     assert proxy.deletions == 1
+
+
+def test_a_share_that_has_lost_its_first_push_to_damage_is_not_replaced(tmp_path, name):
+    change = np.full((3, 2048), 1234.5, "f4")
+
+    def damage(folder):
+        for path in folder / "log", folder / "tensors":
+            if (at := path.read_bytes().find(change[0, :4].tobytes())) >= 0:
+                with open(path, "r+b") as file:
+                    os.pwrite(file.fileno(), b"\xff", at)
+
+    with contextlib.ExitStack() as stack:
+        folders = [tmp_path / str(i) for i in range(2)]
+        both = [stack.enter_context(checked_server(state_dir=folder)) for folder in folders]
+        addresses = ",".join(one.address for one in both)
+        with gradfold.connect(addresses) as client:
+            job = client.create_job(name, SMALL, initial=ones(), **HELD)
+            for sequence in range(3):
+                client.push(job, None, 0, sequence, {"layer": change}, final=True)
+        [status] = json.loads(ctl(addresses, "status", "--json", name))["jobs"]
+        [second] = [share["server"] for share in status["spread"]["held"] if share["share"] == 1]
+        for one, folder in zip(both, folders, strict=True):
+            harm = damage if one.address == second else lambda folder: (folder / "log").unlink()
+            restart(one, functools.partial(harm, folder))
+        with contextlib.closing(wire.Connection(parse_address(second))) as connection:
+            assert connection.call("delete_job", job=name, abandon=True).code == wire.CONFLICT
+        with gradfold.connect(addresses) as client:
+            with pytest.raises(gradfold.NotFound, match="lacks its share 0"):
+                client.create_job(name, SMALL, initial={}, **HELD)
 
 
 def run_backup_script(recipe, address, folder):
