@@ -513,6 +513,8 @@ def test_a_share_that_has_lost_its_first_push_to_damage_is_not_replaced(tmp_path
             harm = damage if one.address == second else lambda folder: (folder / "log").unlink()
             restart(one, functools.partial(harm, folder))
         with contextlib.closing(wire.Connection(parse_address(second))) as connection:
+            share = connection.call("describe_job", job=name).result.job
+            assert (share.is_damaged, share.version) == (True, 0)
             assert connection.call("delete_job", job=name, abandon=True).code == wire.CONFLICT
         with gradfold.connect(addresses) as client:
             with pytest.raises(gradfold.NotFound, match="lacks its share 0"):
