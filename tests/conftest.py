@@ -43,8 +43,8 @@ def pytest_configure():
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    """The libraries have millions of objects. Each full garbage collection that visits them would
-    pause a test for seconds."""
+    """Hides the objects of the imported libraries from the garbage collector. To visit them would
+    slow down the imports, the tests and the exit."""
     gc.disable()
     try:
         return (yield)

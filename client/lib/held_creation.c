@@ -65,7 +65,7 @@ static gf_code await_share(const struct creation *creation, uint32_t number, uin
 }
 
 /* Without an admin's token, a client can only abandon a share: one that is loading, or one that
- * still has version 0. cleans_up: the creation has failed, perhaps by a timeout or an interrupt. */
+ * still has version 0. cleans_up: the creation has failed, so wait briefly and ignore interrupts. */
 static gf_code delete_share(const struct creation *creation, uint32_t number, uint64_t id,
                             bool abandons, bool cleans_up, gf_error *error)
 {

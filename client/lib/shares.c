@@ -142,7 +142,7 @@ static bool shows_whole_job(const struct shares *shares, uint32_t i)
 {
     const Gradfold__V1__JobStatus *status = shares->status[i];
     const Gradfold__V1__RoundStatus *open = open_round_of(status);
-    if (status->is_damaged) /* its pushes may be lost */
+    if (status->is_damaged) /* it may have had pushes that the damage has destroyed */
         return true;
     if (!status->spec->holds_weights)
         return open->round > 0 || open->pushes > 0;

@@ -87,7 +87,7 @@ static struct access access_of(const struct event *event)
         return (struct access){can_delete(event->health_check) ? VERB_PART : VERB_READ, event->job,
                                0};
     case EVENT_DELETE_JOB:
-        if (event->abandons) /* the core asks for more unless that only undoes a creation */
+        if (event->abandons) /* remove_job_request() checks the further rights */
             return (struct access){VERB_CREATE, event->job, 0};
         return (struct access){
             is_named(event->part) || event->when_needed ? VERB_PART : VERB_DELETE, event->job, 0};

@@ -119,7 +119,7 @@ static bool creator_may_abandon(const struct part *part, const struct peer *peer
 {
     if (!part_is_share(part))
         return part->loader == peer;
-    /* Another server may have noticed a loader's death before this one. */
+    /* Its loader may be dead: the server of share 0 can notice that before this one does. */
     if (part->loader != NULL)
         return true;
     const struct round *open = round_open(part);
