@@ -416,10 +416,12 @@ static unsigned kill_during_replacement(struct killing *k)
         const enum moment aim =
             k->hits[MOMENT_WRITTEN] < AIMED_HITS ? MOMENT_WRITTEN : MOMENT_RECORDED;
         k->hits[moment]++;
-        if (moment < aim && delay_us < 500000)
-            delay_us *= 2;
-        else if (moment > aim)
+        /* The sums are also missing if later rounds have overwritten them. */
+        const bool has_later_round = atomic_load(&k->finals) / KILL_WORKERS > round + 1;
+        if (moment > aim || (moment == MOMENT_BEFORE && has_later_round))
             delay_us = delay_us / 2 + 1;
+        else if (moment < aim && delay_us < 500000)
+            delay_us *= 2;
         start_server(k);
     }
     printf("aimed kills: %u before the sums were written, %u before their record, %u after it\n",
