@@ -237,7 +237,20 @@ def _watch_batches(trainer, watch):
     trainer.prediction_step = prediction_step
 
 
-def with_trainer(me, name, is_staggered=False):
+class _LateInLastStep(transformers.TrainerCallback):
+    """Worker 0 makes the last step alone and leaves, after the others have begun that step."""
+
+    def __init__(self, me):
+        def on_step_begin(args, state, control, **_):
+            if state.global_step == args.max_steps - 1:
+                me.meet("last-step")
+                if me.number > 0:
+                    me.await_file(f"evaluated-{args.max_steps}.0")
+
+        self.on_step_begin = on_step_begin
+
+
+def with_trainer(me, name, is_staggered=False, is_late=False):
     def watch():
         me.count("evaluated")
         time.sleep(_SLOW_BATCH_SECONDS if is_staggered and me.number > 0 else 0)
@@ -246,6 +259,8 @@ def with_trainer(me, name, is_staggered=False):
     _watch_batches(trainer, watch)
     if is_staggered:
         trainer.add_callback(_Staggered(me))
+    if is_late:
+        trainer.add_callback(_LateInLastStep(me))
     return me.train(trainer)
 
 

@@ -51,6 +51,13 @@ def test_a_second_worker_takes_the_results_of_the_first(team, client, script):
 
 
 @pytest.mark.slow
+def test_a_late_worker_takes_the_results_of_one_that_has_left_in_the_same_step(team):
+    two = team(scripts.with_trainer, 2, name="compute_metrics", is_staggered=True, is_late=True)
+    assert two.result() == team(scripts.with_trainer, 1, name="compute_metrics").result()
+    assert two.count("evaluated", 1) < ALL_BATCHES / 2
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("script", scripts.NOT_SHARED)
 def test_what_cannot_be_shared_is_computed_by_each_worker_which_says_why_once(team, script):
     two = team(scripts.with_trainer, 2, name=script)

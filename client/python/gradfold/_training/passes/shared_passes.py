@@ -71,11 +71,6 @@ class Task(NamedTuple):
     snapshot: Callable[[], traces.Snapshot]
 
 
-def _has_company(loop: ElasticLoop) -> bool:
-    """In a replay, a worker that has left since may have stored its results."""
-    return loop.info.workers > 1 or loop.is_replay
-
-
 class _Unpacked(NamedTuple):
     """A result as the function has returned it."""
 
@@ -247,14 +242,16 @@ class SharedPasses:
         self._device = next(iter(weights.by_name.values())).device
         self._traces: dict[Hashable, str | None] = {}  # what the check has found, by Task.kind
         self._calls: collections.Counter[str] = collections.Counter()  # of the current step
+        self._began_step_in_company = False
         self._told: set[str] = set()
         # For each kind of data: this worker's survey first, and whether each survey is like it
         self._surveys: dict[Hashable, dict[str, bool]] = {}
         self._persistent: weakref.WeakKeyDictionary[loaders.Loader, BatchLoader]
         self._persistent = weakref.WeakKeyDictionary()
 
-    def begin_step(self) -> None:
+    def begin_step(self, loop: ElasticLoop) -> None:
         self._calls.clear()
+        self._began_step_in_company = loop.info.workers > 1
 
     def close(self) -> None:
         """Ends the loaders' persistent processes."""
@@ -280,7 +277,7 @@ class SharedPasses:
         has_ended = False
         try:
             is_worthwhile = len(current.indices) > _CHECKED_BATCHES
-            if loop is not None and _has_company(loop) and is_worthwhile:
+            if loop is not None and self._has_company(loop) and is_worthwhile:
                 self._share(current, task, step, loop)
             yield from map(current.result, range(len(current.indices)))
             has_ended = True
@@ -289,6 +286,10 @@ class SharedPasses:
             if not has_ended or task.loader not in self._persistent:
                 batch_loader.end_processes()
             seeds.seed_all(seed)  # each worker has drawn different numbers
+
+    def _has_company(self, loop: ElasticLoop) -> bool:
+        """True if the server may get or have results of other workers, also of departed ones."""
+        return loop.info.workers > 1 or self._began_step_in_company or loop.is_replay
 
     def _batch_loader_of(self, loader: loaders.Loader) -> BatchLoader:
         """The seed is the same in each pass, so that persistent processes can keep it."""
