@@ -72,9 +72,8 @@ def train(job, device=DEVICE, before=nothing, after=nothing, steps=STEPS, extra=
     gradients = [torch.empty_like(weight) for weight in weights]
     loss, statistic = torch.zeros((), device=device), torch.zeros(1, dtype=torch.float64)
     state, like, outcomes = {"weights": weights, "extra": extra}, [*weights, statistic], {}
-    with gradfold.ElasticLoop(
-        None, job, state, like, MICROBATCHES, metrics=True, **options
-    ) as loop:
+    options = {"microbatches": MICROBATCHES, "metrics": True} | options
+    with gradfold.ElasticLoop(None, job, state, like, **options) as loop:
         for step in loop.steps(steps):
             for index in loop.microbatches():
                 generator = torch.Generator().manual_seed(step * MICROBATCHES + index)
@@ -83,7 +82,7 @@ def train(job, device=DEVICE, before=nothing, after=nothing, steps=STEPS, extra=
                 loss.fill_(step + index)
                 statistic.fill_(index)
                 before(step, index, gradients[0])
-                weight = (1, 2, 0, 3, 1, 1)[index]
+                weight = (1, 2, 0, 3, 1, 1)[index % MICROBATCHES]
                 loop.push(index, [*gradients, statistic], loss, weight, {"loss": loss})
                 after(step, index, loop)
                 for tensor in *gradients, loss, statistic:
@@ -107,17 +106,19 @@ def train_without_thread(**options):
 
 
 def compare_with_and_without(_, rounding, pushes_alone):
+    """With up to 8 micro-batches, a slow worker could get assignments of one, and no thread."""
+    options = {"rounding": rounding, "microbatches": 2 * MICROBATCHES}
     os.environ["GRADFOLD_PUSH_ALONE"] = pushes_alone
     streams.BUFFER_BYTES = 4096
     threads, lines, places = record_threads(), record_log(), []
-    expected = train_without_thread(rounding=rounding)
+    expected = train_without_thread(**options)
     assert not threads and not any(SWITCH in line for line in lines)
 
     def note_place(step, index, _):
         if len(threads) > len(places):
             places.append((step, index))
 
-    assert train("job", after=note_place, rounding=rounding) == expected
+    assert train("job", after=note_place, **options) == expected
     assert sum(f"{SWITCH}=0" in line for line in lines) == 1
     return places
 
@@ -128,7 +129,7 @@ def compare_with_and_without(_, rounding, pushes_alone):
 def test_a_program_may_overwrite_what_it_has_pushed(rounding, pushes_alone):
     places = call(compare_with_and_without, rounding, pushes_alone)
     assert places and min(places)[0] >= 2  # the determinism check makes an early step twice
-    assert {index for _, index in places} <= {0, 1, 3, 4}  # not the last, and none without weight
+    assert not {index for _, index in places} & {2, 8, 11}  # two have no weight, and one is last
 
 
 def compute_during_a_push(_):
