@@ -119,7 +119,7 @@ static bool creator_may_abandon(const struct part *part, const struct peer *peer
 {
     if (!part_is_share(part))
         return part->loader == peer;
-    /* Its loader may be dead: the server of share 0 can notice that before this one does. */
+    /* The client that loads this share may be dead, although it still seems connected here. */
     if (part->loader != NULL)
         return true;
     const struct round *open = round_open(part);

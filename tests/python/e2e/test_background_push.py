@@ -106,7 +106,8 @@ def train_without_thread(**options):
 
 
 def compare_with_and_without(_, rounding, pushes_alone):
-    """With up to 8 micro-batches, a slow worker could get assignments of one, and no thread."""
+    # The server may assign a step of up to 8 micro-batches one by one. The last micro-batch of an
+    # assignment is never pushed in the background.
     options = {"rounding": rounding, "microbatches": 2 * MICROBATCHES}
     os.environ["GRADFOLD_PUSH_ALONE"] = pushes_alone
     streams.BUFFER_BYTES = 4096

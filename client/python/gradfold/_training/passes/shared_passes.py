@@ -288,7 +288,7 @@ class SharedPasses:
             seeds.seed_all(seed)  # each worker has drawn different numbers
 
     def _has_company(self, loop: ElasticLoop) -> bool:
-        """True if the server may get or have results of other workers, also of departed ones."""
+        """True if another worker may make this pass too, or may have made it before it left."""
         return loop.info.workers > 1 or self._began_step_in_company or loop.is_replay
 
     def _batch_loader_of(self, loader: loaders.Loader) -> BatchLoader:
