@@ -272,11 +272,12 @@ class Health(Case):
         with Server(*options) as self.server:
             self.train([5, 4, 3])
         with Server(*options) as self.server:
+            time.sleep(2)  # the time since the first end must exceed the tolerance below
             began = time.monotonic()
             self.train([5, 4, 3, 2, 1])
         with Server(*options) as self.server:
             job = self.summary()
-            self.assertLessEqual(job["state_ms"], 1000 * (time.monotonic() - began) + 10)
+            self.assertLessEqual(job["state_ms"], 1000 * (time.monotonic() - began + 1))
         self.assertEqual((job["state"], job["loss"]), ("finished", 1))
 
     def test_fast_rounds_keep_their_norms_and_their_last_round(self):

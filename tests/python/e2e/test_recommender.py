@@ -36,6 +36,9 @@ def disturb(owner, name, is_due):
     def disturbed(*arguments, **options):
         if is_due(*arguments):
             kill_once(f"killed before {name}")
+            # After the other worker's death, torchrun's SIGTERM could come before the next kill.
+            if not os.path.exists(f"killed after {name}"):
+                signal.signal(signal.SIGTERM, signal.SIG_IGN)
         result = original(*arguments, **options)
         if is_due(*arguments):
             time.sleep(0.01)
