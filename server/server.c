@@ -288,7 +288,7 @@ static enum code restore_store(struct server *s, struct error *error)
     s->id = s->restored.server_id;
     logging_state(s, &s->restored, server_now_ms() - start_ms);
     if (s->history)
-        history_open(s->history, o->state_dir, &s->mutex);
+        history_open(s->history, o->state_dir, &s->mutex, server_now_ms());
     return code;
 }
 

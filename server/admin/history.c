@@ -282,10 +282,12 @@ void history_review(struct history *h, uint64_t now_ms, bool is_last)
 }
 
 /* A job that has finished just before a crash has only the time of its last entry. */
-static void restore_job(struct history *h, struct job_history *job, const struct part *part)
+static void restore_job(struct history *h, struct job_history *job, const struct part *part,
+                        uint64_t now_ms)
 {
     struct job_notes *notes = &part->job->notes;
     const bool is_finished = activity_of(part, part->created_ms, false).is_finished;
+    const uint64_t restoring_ms = age_at(now_ms, part->created_ms); /* the core counts this time */
     if (is_finished && job->facts.finished == 0) {
         job->facts.finished = job_history_last_id(job);
         history_files_add_facts(&h->files, job);
@@ -295,8 +297,10 @@ static void restore_job(struct history *h, struct job_history *job, const struct
         job->facts.run = part->job->elastic->part->uid;
     notes->created = job->facts.created;
     note_loss(&job->facts, part->job);
-    if (is_finished && job->facts.finished != 0)
-        notes->finished_before_ms = age_at(next_id(h), job->facts.finished) / 1000;
+    if (is_finished && job->facts.finished != 0) {
+        const uint64_t finished_ms = age_at(next_id(h), job->facts.finished) / 1000;
+        notes->finished_before_ms = finished_ms - MIN(finished_ms, restoring_ms);
+    }
     add_event(h, job, part, "server restarted",
               is_finished ? "the job had finished" : "the job was restored");
 }
@@ -318,14 +322,14 @@ enum code history_check_format(const char *folder, struct error *error)
     return code;
 }
 
-void history_open(struct history *h, const char *folder, uv_mutex_t *mutex)
+void history_open(struct history *h, const char *folder, uv_mutex_t *mutex, uint64_t now_ms)
 {
     history_files_open(&h->files, folder, &h->store, mutex);
     uv_mutex_lock(mutex);
     for (const struct job *job = NULL; (job = core_next_job(h->store.core, job)) != NULL;) {
         struct job_history *known = history_store_job(&h->store, job->name);
         if (known != NULL && job_main_part(job)->restored)
-            restore_job(h, known, job_main_part(job));
+            restore_job(h, known, job_main_part(job), now_ms);
     }
     uv_mutex_unlock(mutex);
 }

@@ -29,7 +29,7 @@ enum code history_check_format(const char *folder, struct error *error);
 
 /* Reads the files of an earlier server, and adds new entries to them. The first ones tell that the
  * jobs of the core were restored. Call it before other threads use the core. mutex: of the core */
-void history_open(struct history *history, const char *folder, uv_mutex_t *mutex);
+void history_open(struct history *history, const char *folder, uv_mutex_t *mutex, uint64_t now_ms);
 
 /* A client has created the part. If that begins a new job, its name gets an empty history. */
 void history_note_creation(struct history *history, const struct part *part);

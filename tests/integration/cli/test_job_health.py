@@ -271,13 +271,13 @@ class Health(Case):
         options = ("--state-dir", self.path("state"))
         with Server(*options) as self.server:
             self.train([5, 4, 3])
-        with Server(*options) as self.server:
-            time.sleep(2)  # the time since the first end must exceed the tolerance below
+        time.sleep(1)  # twice the tolerance below
+        with Server(*options) as self.server:  # the job ends again before its first review
             began = time.monotonic()
             self.train([5, 4, 3, 2, 1])
         with Server(*options) as self.server:
             job = self.summary()
-            self.assertLessEqual(job["state_ms"], 1000 * (time.monotonic() - began + 1))
+            self.assertLessEqual(job["state_ms"], 1000 * (time.monotonic() - began + 0.5))
         self.assertEqual((job["state"], job["loss"]), ("finished", 1))
 
     def test_fast_rounds_keep_their_norms_and_their_last_round(self):

@@ -95,7 +95,7 @@ static void reopen(struct world *w)
 {
     history_free(w->history);
     w->history = history_new(w->rig.core);
-    history_open(w->history, w->folder, &w->mutex);
+    history_open(w->history, w->folder, &w->mutex, w->rig.now_ms);
 }
 
 static void no_training_pushes_out_the_others(void **state)
@@ -213,9 +213,30 @@ static void a_long_curve_is_thinned_and_survives_a_full_file(void **state)
     assert_int_equal(unlink(old), 0);
 }
 
+static void a_long_restoration_counts_once_in_the_age_of_a_finished_job(void **state)
+{
+    struct world *w = *state;
+    struct part *part = job_main_part(core_find_job(w->rig.core, "small"));
+    reopen(w);
+    add_event(w, "small", "a");
+    uv_mutex_lock(&w->mutex);
+    part->job->ended_ms = 1000;
+    history_review(w->history, 1000 + 100000, true);
+    uv_mutex_unlock(&w->mutex);
+
+    /* The core dates the end to the start of the restoration, which takes 60 of the 100 s. */
+    part->restored = true;
+    part->created_ms = part->job->ended_ms = 500000;
+    w->rig.now_ms = 560000;
+    reopen(w);
+    assert_in_range(part->job->notes.finished_before_ms, 39000, 70000);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
+        cmocka_unit_test_setup_teardown(a_long_restoration_counts_once_in_the_age_of_a_finished_job,
+                                        set_up_world, tear_down_world),
         cmocka_unit_test_setup_teardown(a_long_curve_is_thinned_and_survives_a_full_file,
                                         set_up_world, tear_down_world),
         cmocka_unit_test_setup_teardown(no_training_pushes_out_the_others, set_up_world,
