@@ -76,10 +76,17 @@ class LocalClients(SharedCase):
                 inodes.append(set(re.findall(r"^tfd:.* ino:(\w+)", path.read_text(), re.M)))
         return inodes
 
+    def open_files(self):
+        inodes = set()
+        for path in Path(f"/proc/{self.server.process.pid}/fd").iterdir():
+            with contextlib.suppress(FileNotFoundError):
+                inodes.add(f"{path.stat().st_ino:x}")
+        return inodes
+
     def expect_spreading(self, make_round):
         job = self.vector_job(MODEL, world_size=2)
-        self.local.call("list_jobs")  # the server polls this connection from now on
-        older = set().union(*self.polled())
+        self.local.call("list_jobs")  # the server has accepted this connection
+        older = self.open_files()  # a loop that starts late does not poll its own files yet
         conns = [self.connect_local(), self.connect_local()]
         for worker, conn in enumerate(conns):
             self.buffer(4 * MODEL, conn=conn).map[:] = exact.pack(F32, [1 + worker]) * MODEL
