@@ -82,6 +82,8 @@ def pinger(cluster):
     return Pinger(cluster)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("route", DIRECT_ROUTES)
 def test_the_proxy_is_used_if_the_direct_route_fails(pinger, proxy, route):
     block_direct_route(pinger.machine, DIRECT_ROUTES[route])
@@ -116,6 +118,8 @@ def test_a_proxy_that_hangs_does_not_hide_a_server_that_starts(cluster, pinger):
     expect_status_0([pinger.machine])
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "url, reason",
     [

@@ -9,6 +9,7 @@ import sys
 import urllib.request
 
 import numpy as np
+import pytest
 import tensor_file
 from case import push_message, tensor
 from server import Server
@@ -225,6 +226,8 @@ class Parts(Pool):
     def open_rounds(self, parts):
         return [self.client.describe(part.part).open_round for part in parts]
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_status_shows_the_part_that_waits_and_close_ends_only_that_round(self):
         for part_numbers in ((0, 1, 2), (0, 3, 6), (0, 0, 0), (1, 2, 4)):
             self.name = f"job-{next(numbers)}"

@@ -135,6 +135,8 @@ class ElasticStatus(Case):
                 f'{self.job}",worker="a_b",number="3",phase="update"}} {seconds[4]}.', metrics
             )
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_settings_that_would_help_are_named_with_their_gain(self):
         # Two workers share 16 micro-batches of 0.25 s, so a step computes for 2 s.
         for adding_s, sending_s, local_steps, planned, done, expected in (

@@ -62,6 +62,8 @@ class Health(Case):
             self.addCleanup(connection.close)
         return found
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_an_old_stall_does_not_hide_a_new_one(self):
         self.client().create_job(self.job, LIKE, 2)
         first, second = self.connections(2)
@@ -95,6 +97,8 @@ class Health(Case):
         self.job = paused
         self.assertEqual(self.summary()["state"], "running")
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_a_job_with_a_quorum_runs_on_and_names_its_lost_workers(self):
         self.client().create_job(self.job, LIKE, 3, quorum=1)
         workers = self.connections(3)

@@ -9,6 +9,7 @@ import subprocess
 import time
 import urllib.request
 
+import pytest
 from raw_member import LEAVING, WAITING, announce, member
 from raw_training import RawTraining
 from server import wait_until
@@ -94,6 +95,8 @@ class MemberStatus(Case):
             "may be incomplete, because a machine knows at most 61", self.output("status")
         )
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_members_that_hang_cost_one_timeout_together(self):
         holes = [self.enterContext(socket.create_server(("127.0.0.1", 0))) for _ in range(10)]
         self.know(*[member(2 + i, "%s:%d" % h.getsockname()) for i, h in enumerate(holes)])

@@ -204,6 +204,8 @@ class Tokens(Case):
                         "was revoked", self.error("jobs", GRADFOLD_TOKEN=token, **address)
                     )
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_each_revoked_id_counts_however_the_ids_are_separated(self):
         with SecureServer() as server:
             address = {"GRADFOLD_SERVER": "%s:%d" % server.address}

@@ -16,6 +16,7 @@ import tempfile
 import termios
 import time
 
+import pytest
 from server import Server, wait_until
 from tool import DONE, INTERRUPTED, NOBODY, SECONDS, TIMEOUT, UNREACHABLE, USAGE, Case, binary, node
 from wire import OK
@@ -145,6 +146,8 @@ class Status(Case):
         self.push(job, 1)
         self.assertRegex(self.output("status", job), r" 1/3 .* 0,2\n")
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_who_keeps_the_others_waiting(self):
         job = self.create([node("a", "f32", [1])], world_size=2)
         for worker in (0, 1, 0):

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 
+import pytest
 import wire
 from server import wait_until
 from tool import DONE, TOP, Case, binary
@@ -178,6 +179,8 @@ class WrongServers(Case):
         logged = self.output("top", "-i", "50ms", "-s", self.serve(Counter))
         self.assertIn(f"{2**63 - 1},{-(2**63)}", logged)
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_an_http_answer_has_a_limit(self):
         logged = self.error("status", "-s", self.serve(Talker), "--timeout", "10m")
         self.assertIn("the answer is too long", logged)

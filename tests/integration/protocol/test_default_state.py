@@ -90,6 +90,8 @@ def test_a_push_is_acknowledged_only_after_the_sync(home_on_disk):
         assert is_quiet and conn.wait(waiting).code == OK
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_log_names_once_the_job_that_mostly_waits_for_the_disk(home_on_disk):
     _, variables = slow_disk(home_on_disk.path)
     with home_on_disk.server(**variables) as server, contextlib.closing(server.connect()) as conn:

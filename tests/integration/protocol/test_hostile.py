@@ -326,6 +326,8 @@ class ZerosTest(ServerCase):
 
 
 class ListTest(ServerCase):
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_the_core_goes_on_while_jobs_are_listed(self):
         """A job that is deleted meanwhile is not in the list any more."""
         jobs = [f"{i}".ljust(250, "x") for i in range(5)]

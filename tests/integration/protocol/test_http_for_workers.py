@@ -124,6 +124,8 @@ class WithCredentials(unittest.TestCase):
             [["a:1", "waiting", True, 0, True, True], ["b:2", "absent", False, 7000, False, False]],
         )
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_silent_http_clients_of_all_loops_keep_nobody_out_and_leak_nothing(self):
         server = self.start()
         before = server.held()

@@ -132,6 +132,8 @@ class Stop(unittest.TestCase):
             server.process.send_signal(number)
             server.finish()
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_idle_exit_ends_a_server_that_no_worker_uses(self):
         with Server("--idle-exit", "1s") as server:
             conn = server.connect()
@@ -141,6 +143,8 @@ class Stop(unittest.TestCase):
             conn.close()
             server.finish()
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_a_pause_does_not_count_as_idle_time(self):
         with Server("--idle-exit", "3s") as server:
             server.process.send_signal(signal.SIGSTOP)

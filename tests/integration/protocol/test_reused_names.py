@@ -67,6 +67,8 @@ class ReusedNames(ServerCase):
         self.until_metric("connections", 2)
         self.give(second, job, 0, 2, CONFLICT)
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_a_conflict_with_a_silent_machine_is_a_restart(self):
         job, lost = self.vector_job(1, world_size=2), self.client()
         self.give(lost, job, 0, 1)

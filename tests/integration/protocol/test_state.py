@@ -2,6 +2,7 @@
 
 import signal
 
+import pytest
 import wire
 from case import ServerCase, push_message, tensor
 from server import Server, wait_until
@@ -53,12 +54,16 @@ class SmallStateDirectory(ServerCase):
         self.assertEqual(self.conn.call("hello", protocol=1).result.survives, self.SURVIVES)
         self.assertEqual("in addition to --memory" in self.server.log(), self.KIND == "tmpfs")
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_the_log_does_not_fill_the_file_system(self):
         job = self.vector_job(NODE, retain_rounds=1)
         for number in range(1000):  # 32 MiB
             self.accept(job, [tensor(0, data=bytes(4 * NODE))], round=number, final=True)
         self.expect(self.conn.call("delete_job", job=job), OK)
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_nothing_acknowledged_is_lost_while_the_file_system_is_full(self):
         job = self.vector_job(NODE, world_size=2)
         graced = self.vector_job(NODE, world_size=2, quorum=1, grace_ms=GRACE_MS)
@@ -109,6 +114,8 @@ class SmallStateDirectory(ServerCase):
             self.assertEqual(self.pull_closed(small)[1][0], [3] * NODE)
             self.disk.free()
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_restarts_on_a_full_file_system_keep_room_to_delete_a_job(self):
         job = self.vector_job(NODE)
         self.disk.fill()

@@ -204,6 +204,8 @@ class Requests(TokenCase):
         conn, _ = self.greet(narrow(self.root, "job=a"))
         self.assertEqual(conn.call("list_jobs").result.jobs, ["a"])
 
+    @pytest.mark.slow
+    @pytest.mark.ci
     def test_a_token_ends_during_the_connection(self):
         conn, _ = self.greet(narrow(self.root, f"until={utc(4)}"))
         reply = conn.receive()  # although the client sends nothing

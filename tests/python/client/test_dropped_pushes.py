@@ -212,6 +212,8 @@ os.pull = client.pull_async({job.name!r}, 0)
     return done.stderr
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("line", ["push(ones.copy())", "late.append(lambda: push(ones.copy()))"])
 def test_the_exit_waits_for_pushes_and_prints_nothing(client, address, job, line):
     assert run_worker(address, job, line) == ""
@@ -244,6 +246,8 @@ multiprocessing.get_context("fork").Process(target=work).start()
 """
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("body", [IN_A_CYCLE, IN_A_FORKED_PROCESS], ids=["cycle", "fork"])
 def test_the_last_push_of_a_client_that_is_never_closed_counts(client, address, job, body):
     start = f"import gradfold, numpy\naddress, job = {address!r}, {job.name!r}\n"

@@ -149,6 +149,8 @@ def test_after_the_end_a_worker_gets_the_final_state_or_continues(client, name, 
         Worker(client, name).run(10)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("steps", [24, 28])
 def test_a_worker_whose_mean_is_gone_takes_a_checkpoint(client, name, steps, monkeypatch):
     monkeypatch.setenv("GRADFOLD_MEAN_CACHE_MIB", "0")
@@ -353,6 +355,8 @@ def exact_mean(arrays, weights):
     return [sum(map(operator.mul, column, weights)) / sum(weights) for column in columns]
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("dtype", ["f2", "f4", "f8"])
 def test_partial_sums_have_the_bits_of_single_pushes(client, name, dtype):
     """The values cancel, are subnormal, and have partial sums that overflow."""

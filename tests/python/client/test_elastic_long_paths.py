@@ -148,6 +148,8 @@ def test_no_step_is_assigned_ahead_while_a_worker_is_about_to_leave():
     assert last_step + 1 in {claim.step for claim in claims if claim.want == wire.WANT_STEP}
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_connections_are_kept_alive_from_their_first_chunk_until_the_end_of_the_job():
     def wait_for_keep_alives():
         goal = count_keep_alives(proxy) + 10

@@ -70,6 +70,8 @@ def other_training(machine, steps):
     return worker, paused(worker, 20, steps)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("has_backup", [False, True])
 @pytest.mark.parametrize("lost_after", [7, 8, 20], ids=["a step", "a checkpoint", "the last step"])
 def test_a_worker_recovers_its_job_and_repeats_no_step(machine, caplog, has_backup, lost_after):
@@ -189,6 +191,8 @@ def test_a_backup_does_not_give_a_deleted_model_to_a_new_training(machine):
         list(sleeper)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_worker_waits_for_a_token_of_a_new_key(tmp_path, monkeypatch, caplog):
     variables = {**os.environ, "GRADFOLDD_IDENTITY": str(tmp_path / "identity")}
 

@@ -112,6 +112,8 @@ def train_two_workers(address, name, steps, at_step, **options):
             list(pool.map(work, loops))
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.usefixtures("pushes_alone")
 @pytest.mark.parametrize("io_threads", ["0", "3"])
 @pytest.mark.parametrize("n_servers", [1, 2])

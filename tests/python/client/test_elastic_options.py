@@ -57,6 +57,8 @@ def test_finish_ends_a_worker_within_its_step(client, name):
     assert not list(rest) and bits(other.state) == expected(6)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_late_finish_takes_no_checkpoint_back(client, name):
     frozen = Worker(client, name, check_determinism=False)
     rest = paused(frozen, 100, 3)

@@ -117,6 +117,8 @@ def test_a_nan_or_an_overflow_is_refused(client, name, bad_index, value, text):
     assert not repaired[2].any()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.usefixtures("pushes_alone")
 def test_a_step_sends_one_compressed_sum_even_on_a_fast_link(far, name):
     def small_matrices(step, index):

@@ -176,6 +176,8 @@ def test_lists_in_other_orders_make_one_training(cluster, caplog):
     assert "WARNING" not in caplog.text
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_worker_with_a_shorter_list_takes_part(cluster):
     first = Worker(cluster.address)
     rest = first.paused(12, 6)
@@ -279,6 +281,8 @@ def test_a_worker_follows_a_dns_name_whose_servers_are_all_replaced(tmp_path):
         assert worker.wait(60 * SCALE) == 0, log.read_text()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("has_backup", [False, True], ids=["empty", "backup"])
 @pytest.mark.parametrize("role", ["coordinator", "shard_server"])
 def test_a_server_that_has_lost_its_disk_is_used_again(cluster, role, has_backup):
@@ -317,6 +321,8 @@ def test_a_shard_server_that_forgets_accepted_pushes_is_noticed(cluster):
     assert worker.state["w"].tobytes() == expected(8)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("role", ["coordinator", "shard_server"])
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["dead", "frozen"])
 def test_any_server_may_be_lost_permanently(cluster, caplog, role, how):

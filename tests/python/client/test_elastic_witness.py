@@ -310,6 +310,8 @@ def test_a_lesser_difference_causes_a_warning(client, name, caplog, change):
     assert "of step 8, which another worker had computed" in caplog.text
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_worker_that_drops_the_batches_of_another_ends_alone(client, name):
     dropping = Worker(client, name, lambda step, gradient: None if step >= 5 else gradient)
     healthy, error = take_turns([Worker(client, name), dropping])

@@ -51,6 +51,8 @@ def expect_to_be_told(running, call):
     assert "the state directory is full" in running.log()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_push_that_cannot_be_stored(disk, running, client):
     def step(**options):
         return client.push_pull("j", 0, worker=0, sequence=0, tensors=LARGE, **options)
@@ -63,6 +65,8 @@ def test_a_push_that_cannot_be_stored(disk, running, client):
     assert (client.pull("j", 0)["w"] == 1).all()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_sums_that_cannot_be_stored(disk, running, client):
     client.create_job("j", LARGE, world_size=2, error_feedback=True)
     client.push("j", 0, 0, 0, LARGE, final=True)

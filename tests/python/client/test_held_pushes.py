@@ -106,6 +106,8 @@ def test_a_held_worker_is_not_shown_as_missing(rig):
     call.wait()
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @TRANSPORTS
 def test_a_push_counts_although_its_call_times_out(rig, is_shared):
     client = rig.connect(is_shared)
@@ -133,6 +135,8 @@ client.push_pull("j", 0, 0, 0, {{"w": numpy.ones({ELEMENTS}, "f4")}})"""
     assert np.array_equal(client.pull("j", 0)["w"], gradient(1)["w"] + 1)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @TRANSPORTS
 def test_a_second_run_does_not_displace_a_held_push(rig, is_shared):
     first, second, intruder = (rig.connect(is_shared) for _ in range(3))
@@ -210,6 +214,8 @@ def test_closing_a_round_counts_the_pushes_that_are_held(rig, is_shared):
         assert np.array_equal(call.result()[1].arrays["w"], gradient(0)["w"])
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @TRANSPORTS
 def test_a_further_request_ends_the_hold(rig, is_shared):
     first, second = rig.connect(is_shared), rig.connect(is_shared)

@@ -78,6 +78,8 @@ ENDS_WITH_A_REFUSED_PUSH = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize("end", ENDS_WITH_A_REFUSED_PUSH)
 def test_the_status_is_0_only_if_the_program_has_got_the_error(
@@ -151,6 +153,8 @@ ORDERLY_ENDS = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize("end", [*ORDERLY_ENDS, *HASTY_ENDS])
 def test_only_an_orderly_end_says_goodbye(tmp_path, client, address, name, end):
@@ -173,6 +177,8 @@ client.ping()
     assert client.pull(job, 0)["w"].tolist() == [2, 2]
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.sampled
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 @pytest.mark.parametrize("end, status", [("sys.exit(0)", 0), ("sys.exit(3)", 3), ("{}[0]", 1)])

@@ -15,6 +15,8 @@ WORKERS, ELEMENTS = 40, 160_000
 MODEL_BYTES = 2 * ELEMENTS * 4
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("workers, quorum, models", [(100, 99, 12), (1000, 10, 14)])
 def test_a_job_with_a_quorum_fits_a_server_with_room_for_few_models(workers, quorum, models):
     model = {"weight": np.ones(1_000_000, np.float32)}

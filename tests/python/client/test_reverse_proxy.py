@@ -109,6 +109,8 @@ def test_a_microbatch_may_take_longer_than_the_idle_timeout(tmp_path):
         assert 'gradfoldd_job_lost_workers_total{job="job"} 0\n' in metrics_of(server)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_certificate_of_the_proxy_during_a_restart_causes_only_a_pause(tmp_path, certificate):
     port = reserve_port()
     fallback = f""" check inter 50 fall 1 rise 1
@@ -149,6 +151,8 @@ OWN_TLS = {":443": ":443 ssl crt {certificate}"}
 SERVERS_TLS = {":443": ":443 ssl crt {identity}"}
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "changes, seen",
     [

@@ -87,6 +87,8 @@ def disk(request):
         yield made
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_snapshots_come_sooner_on_a_small_disk(disk):
     with disk.enter(Server("--state-dir", disk.state_dir)) as server, connect(server) as client:
         create(client)
@@ -95,6 +97,8 @@ def test_snapshots_come_sooner_on_a_small_disk(disk):
         assert right_version(client) == SNAPSHOT_STEPS
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_job_goes_on_after_others_have_filled_the_disk(disk):
     with disk.enter(Server("--state-dir", disk.state_dir)) as server, connect(server) as client:
         create(client)
@@ -240,6 +244,8 @@ def test_a_kill_in_each_phase_of_a_snapshot_loses_nothing(tmp_path, moment):
         assert right_version(client) == last
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_clients_wait_for_a_restart_that_advances(tmp_path, slow_disk):
     with Server("--state-dir", tmp_path, "--no-sync") as server, connect(server) as client:
         create(client)

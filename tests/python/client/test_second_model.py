@@ -107,6 +107,8 @@ def create_at_name(tmp_path, name):
     return create
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("second", ["127.0.0.2", "[::1]"])
 def test_a_name_of_two_servers_gets_no_new_job(create_at_name, second):
     if second == "[::1]" and not has_ipv6():

@@ -452,6 +452,8 @@ def test_a_job_that_is_too_large_for_one_server_of_a_list_is_told_about_spread()
             assert client.create_job("large", nodes, 2, spread=True).n_servers == 2
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_too_many_nodes_are_refused_and_the_limit_works(servers, name):
     nodes = [Node("", (1,))] * 30_001
     with gradfold.connect(list_of(servers[:1])) as client:

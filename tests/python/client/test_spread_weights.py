@@ -530,6 +530,8 @@ def run_backup_script(recipe, address, folder):
     subprocess.run(["bash", "-ec", script], cwd=folder, env=os.environ | variables, check=True)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("lost", "recipe"),
     [(0, "pool/compose.yaml"), (1, "kubernetes/pool/backup.yaml"), (2, "pool/compose.yaml")],

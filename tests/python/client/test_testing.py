@@ -198,6 +198,8 @@ def run_pytest(folder, tests, before=""):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_fixture_gives_each_test_a_new_server_and_hides_the_users_settings(tmp_path):
     tests = f"""
 import os, numpy, pytest, gradfold

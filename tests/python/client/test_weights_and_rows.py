@@ -164,6 +164,8 @@ def test_no_creator_times_out_while_a_slow_load_advances(far, name):
             assert first.result().created
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_stalled_load_times_out_and_gives_way(far, name):
     with Proxy(far.address) as proxy, ThreadPoolExecutor() as pool:
         proxy.stall_after(2 * MIB)
