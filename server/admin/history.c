@@ -180,7 +180,7 @@ void history_add_round(struct history *h, const struct round *round)
         job->facts.loss = of_core->notes.loss = loss;
         traces_note_number(round, "loss", loss, NO_WORKER, round->closed_ms);
     }
-    if (part_shows_elastic_job(round->part)) /* a job can go on and finish between two reviews */
+    if (of_core->ended_ms == 0) /* a job can go on and finish between two reviews */
         job->facts.finished = of_core->notes.finished_before_ms = 0;
     if (take_credit(job, reserve_of(round)))
         add_round(h, job, round, 0);
@@ -281,13 +281,13 @@ void history_review(struct history *h, uint64_t now_ms, bool is_last)
     history_store_trim(&h->store);
 }
 
-/* A job that has finished just before a crash has only the time of its last entry. */
+/* A job that has finished just before a crash has only the time of its last entry.
+ * origin_ms: the time of day at which the core's clock was 0 */
 static void restore_job(struct history *h, struct job_history *job, const struct part *part,
-                        uint64_t now_ms)
+                        uint64_t origin_ms)
 {
     struct job_notes *notes = &part->job->notes;
     const bool is_finished = activity_of(part, part->created_ms, false).is_finished;
-    const uint64_t restoring_ms = age_at(now_ms, part->created_ms); /* the core counts this time */
     if (is_finished && job->facts.finished == 0) {
         job->facts.finished = job_history_last_id(job);
         history_files_add_facts(&h->files, job);
@@ -297,10 +297,9 @@ static void restore_job(struct history *h, struct job_history *job, const struct
         job->facts.run = part->job->elastic->part->uid;
     notes->created = job->facts.created;
     note_loss(&job->facts, part->job);
-    if (is_finished && job->facts.finished != 0) {
-        const uint64_t finished_ms = age_at(next_id(h), job->facts.finished) / 1000;
-        notes->finished_before_ms = finished_ms - MIN(finished_ms, restoring_ms);
-    }
+    if (is_finished && job->facts.finished != 0) /* the core counts from created_ms on */
+        notes->finished_before_ms =
+            age_at(origin_ms + part->created_ms, job->facts.finished / 1000);
     add_event(h, job, part, "server restarted",
               is_finished ? "the job had finished" : "the job was restored");
 }
@@ -324,12 +323,13 @@ enum code history_check_format(const char *folder, struct error *error)
 
 void history_open(struct history *h, const char *folder, uv_mutex_t *mutex, uint64_t now_ms)
 {
+    const uint64_t origin_ms = (uint64_t)(clock_s() * 1000) - now_ms;
     history_files_open(&h->files, folder, &h->store, mutex);
     uv_mutex_lock(mutex);
     for (const struct job *job = NULL; (job = core_next_job(h->store.core, job)) != NULL;) {
         struct job_history *known = history_store_job(&h->store, job->name);
         if (known != NULL && job_main_part(job)->restored)
-            restore_job(h, known, job_main_part(job), now_ms);
+            restore_job(h, known, job_main_part(job), origin_ms);
     }
     uv_mutex_unlock(mutex);
 }

@@ -284,6 +284,24 @@ class Health(Case):
             self.assertLessEqual(job["state_ms"], 1000 * (time.monotonic() - began + 0.5))
         self.assertEqual((job["state"], job["loss"]), ("finished", 1))
 
+    def test_a_plain_job_that_goes_on_gets_a_new_time_of_its_end(self):
+        def add_and_end(round_number):
+            with gradfold.connect(self.address()) as client:
+                client.create_job(self.job, LIKE, 1)
+                client.push_pull(self.job, round_number, 0, 0, ONES)
+                client.end_job(self.job)
+
+        options = ("--state-dir", self.path("state"))
+        with Server(*options) as self.server:
+            add_and_end(0)
+        time.sleep(1)  # twice the tolerance below
+        with Server(*options) as self.server:
+            began = time.monotonic()
+            add_and_end(1)
+            job = self.summary()
+            self.assertLessEqual(job["state_ms"], 1000 * (time.monotonic() - began + 0.5))
+        self.assertEqual(job["state"], "finished")
+
     def test_fast_rounds_keep_their_norms_and_their_last_round(self):
         client = self.client()
         client.create_job(self.job, LIKE, 1, durability="memory")
