@@ -21,36 +21,34 @@ STEPS = 100
 OPTIONS = f"--steps={STEPS}", "--nouns=nouns"
 
 # torchrun forks its workers, so that a restart imports nothing. With KILLS, each of these places
-# kills one worker, once: its push is on its way, or it is before, within or after the job's end.
+# kills a worker, once: its push is on its way, or it is before, within or after the job's end.
 TORCHRUN = """
 import os, signal, time, torch.distributed.run, gradfold.torch
 from gradfold import Client
 
-def kill_once(place):
-    if not os.path.exists(place):
-        os.mkdir(place)
-        os.kill(os.getpid(), signal.SIGKILL)
+def die(place):
+    os.makedirs(place, exist_ok=True)
+    os.kill(os.getpid(), signal.SIGKILL)
 
 def disturb(owner, name, is_due):
     original = getattr(owner, name)
     def disturbed(*arguments, **options):
-        if is_due(*arguments):
-            kill_once(f"killed before {name}")
-            # After the other worker's death, torchrun's SIGTERM could come before the next kill.
-            if not os.path.exists(f"killed after {name}"):
-                signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        result = original(*arguments, **options)
-        if is_due(*arguments):
-            time.sleep(0.01)
-            kill_once(f"killed after {name}")
-        return result
+        if not is_due(*arguments) or os.path.exists(f"killed after {name}"):
+            return original(*arguments, **options)
+        if not os.path.exists(f"killed before {name}"):
+            die(f"killed before {name}")
+        # After the other worker's death, torchrun's SIGTERM could come before the next kill.
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        original(*arguments, **options)
+        time.sleep(0.01)
+        die(f"killed after {name}")
     setattr(owner, name, disturbed)
 
 if os.environ["KILLS"]:
     step = (0x475246 << 40) + 20
     disturb(Client, "push_pull_async", lambda *call: call[3:5] == (1, step))
     disturb(gradfold.torch.ServerOptimizer, "finish", lambda optimizer: optimizer.worker == 0)
-    disturb(Client, "end_job", lambda *call: not os.path.exists("killed after end_job"))
+    disturb(Client, "end_job", lambda *call: True)
 torch.distributed.run.main()
 """
 
