@@ -29,11 +29,13 @@ static uint64_t unusual_silence_ms(const struct part *part, uint64_t since_ms, u
     return silence_ms > SILENCE_MS + TIMEOUT_ROUNDS * usual ? silence_ms : 0;
 }
 
+/* The core dates a restored end to the start of the restoration, at which it created the part. */
 static struct activity finished_at(const struct part *part, uint64_t since_ms)
 {
+    const bool is_restored = since_ms == part->created_ms;
     return (struct activity){.state = "finished",
                              .since_ms = since_ms,
-                             .earlier_ms = part->job->notes.finished_before_ms,
+                             .earlier_ms = is_restored ? part->job->notes.finished_before_ms : 0,
                              .is_finished = true};
 }
 

@@ -180,8 +180,6 @@ void history_add_round(struct history *h, const struct round *round)
         job->facts.loss = of_core->notes.loss = loss;
         traces_note_number(round, "loss", loss, NO_WORKER, round->closed_ms);
     }
-    if (of_core->ended_ms == 0) /* a job can go on and finish between two reviews */
-        job->facts.finished = of_core->notes.finished_before_ms = 0;
     if (take_credit(job, reserve_of(round)))
         add_round(h, job, round, 0);
     history_store_trim(&h->store);
@@ -264,9 +262,10 @@ static void review_job(struct history *h, struct job_history *job, const struct 
     }
     note_loss(&job->facts, part->job);
     if (!activity.is_finished)
-        job->facts.finished = part->job->notes.finished_before_ms = 0;
-    else if (job->facts.finished == 0)
+        job->facts.finished = 0;
+    else if (job->facts.finished == 0 || job->since_ms != activity.since_ms)
         job->facts.finished = next_id(h) - 1000 * age_at(now_ms, activity.since_ms);
+    job->since_ms = activity.since_ms;
     if (job->facts.waited != before.waited || job->facts.finished != before.finished)
         history_files_add_facts(&h->files, job);
 }
@@ -288,6 +287,7 @@ static void restore_job(struct history *h, struct job_history *job, const struct
 {
     struct job_notes *notes = &part->job->notes;
     const bool is_finished = activity_of(part, part->created_ms, false).is_finished;
+    job->since_ms = part->created_ms;
     if (is_finished && job->facts.finished == 0) {
         job->facts.finished = job_history_last_id(job);
         history_files_add_facts(&h->files, job);

@@ -42,6 +42,7 @@ struct job_history {
     double credit;       /* entries that may still be added */
     double credited_s;   /* when the credit was computed */
     uint64_t next_round; /* 1 + the last round that this server has added */
+    uint64_t since_ms;   /* of the activity at the last review, to tell a new end from the last */
     char name[];
 };
 

@@ -285,22 +285,27 @@ class Health(Case):
         self.assertEqual((job["state"], job["loss"]), ("finished", 1))
 
     def test_a_plain_job_that_goes_on_gets_a_new_time_of_its_end(self):
-        def add_and_end(round_number):
+        def create_and_end():
             with gradfold.connect(self.address()) as client:
                 client.create_job(self.job, LIKE, 1)
-                client.push_pull(self.job, round_number, 0, 0, ONES)
                 client.end_job(self.job)
+
+        def expect_age_since(began):
+            job = self.summary()
+            self.assertEqual(job["state"], "finished")
+            self.assertLessEqual(job["state_ms"], 1000 * (time.monotonic() - began + 0.5))
 
         options = ("--state-dir", self.path("state"))
         with Server(*options) as self.server:
-            add_and_end(0)
-        time.sleep(1)  # twice the tolerance below
+            create_and_end()
+        time.sleep(1)  # twice the tolerance
         with Server(*options) as self.server:
+            self.assertGreater(self.summary()["state_ms"], 900)
             began = time.monotonic()
-            add_and_end(1)
-            job = self.summary()
-            self.assertLessEqual(job["state_ms"], 1000 * (time.monotonic() - began + 0.5))
-        self.assertEqual(job["state"], "finished")
+            create_and_end()
+            expect_age_since(began)
+        with Server(*options) as self.server:
+            expect_age_since(began)
 
     def test_fast_rounds_keep_their_norms_and_their_last_round(self):
         client = self.client()
