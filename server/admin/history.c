@@ -263,7 +263,7 @@ static void review_job(struct history *h, struct job_history *job, const struct 
     note_loss(&job->facts, part->job);
     if (!activity.is_finished)
         job->facts.finished = 0;
-    else if (job->facts.finished == 0 || job->since_ms != activity.since_ms)
+    else if (job->facts.finished == 0 || job->since_ms < activity.since_ms)
         job->facts.finished = next_id(h) - 1000 * age_at(now_ms, activity.since_ms);
     job->since_ms = activity.since_ms;
     if (job->facts.waited != before.waited || job->facts.finished != before.finished)

@@ -284,6 +284,22 @@ class Health(Case):
             self.assertLessEqual(job["state_ms"], 1000 * (time.monotonic() - began + 0.5))
         self.assertEqual((job["state"], job["loss"]), ("finished", 1))
 
+    @pytest.mark.slow
+    @pytest.mark.ci
+    def test_a_finished_job_keeps_its_time_without_its_gradient_part(self):
+        def stored_ends():
+            file = Path(self.path("state"), "history")
+            lines = file.read_text().splitlines() if file.exists() else []
+            return [line.split()[4] for line in lines if line.startswith("job ")]
+
+        with Server("--state-dir", self.path("state")) as self.server:
+            self.train([5, 4, 3])
+            wait_until(lambda: any(map(int, stored_ends())), "the review of the end")
+            before = stored_ends()
+            with gradfold.connect(self.address()) as client:
+                client.delete_job(gradfold.Part(self.job, ""))
+        self.assertEqual(stored_ends(), before)
+
     def test_a_plain_job_that_goes_on_gets_a_new_time_of_its_end(self):
         def create_and_end():
             with gradfold.connect(self.address()) as client:
