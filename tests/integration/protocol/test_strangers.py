@@ -2,6 +2,7 @@
 """Without a token, only the server's user, root and the group of its Unix socket get in."""
 
 import contextlib
+import gc
 import os
 import shutil
 import socket
@@ -87,11 +88,13 @@ def machine():
 @contextlib.contextmanager
 def acting_as(user):
     """Sockets belong to the effective user who makes them."""
+    gc.disable()  # the collector deletes the folders of killed servers, which needs root
     os.seteuid(user)
     try:
         yield
     finally:
         os.seteuid(ROOT)
+        gc.enable()
 
 
 def connect_as(user, server):
