@@ -292,7 +292,8 @@ static bool claim_submit_with(struct loop_job *job, struct step *step, want_kind
     step->claim = NULL;
     step->has_claimed_work = false;
     step->next = (struct assignment){0};
-    if (!uploads_collect(job, &step->uploads))
+    /* An upload whose first chunk is answered before the next is submitted would seem to be over. */
+    if (step->unsubmitted_chunks == 0 && !uploads_collect(job, &step->uploads))
         return false;
     claim.job = job->name;
     claim.name = step->name;

@@ -158,6 +158,29 @@ def test_the_chunks_are_spread_and_each_server_ends_with_the_result(cluster):
         assert (late.run(10), late.computed) == (expected(10), [])
 
 
+FIRST_STEPS = """
+import numpy as np, gradfold
+like = {"w": np.ones(100_000, np.float32)}
+client = gradfold.connect()
+for job in range(100):
+    with gradfold.ElasticLoop(client, f"job-{job}", {}, like, 8, check_determinism=False) as loop:
+        for step in loop.steps(1):
+            for index in loop.microbatches():
+                print(job, index)
+                loop.push(index, like)
+            loop.mean()
+"""
+
+
+@pytest.mark.slow
+def test_a_chunk_that_is_answered_at_once_repeats_no_microbatch(cluster, monkeypatch):
+    """With random delays, the answer sometimes comes before the claim for further work leaves."""
+    monkeypatch.setenv("GRADFOLD_SERVER", cluster.address)
+    monkeypatch.setenv("LD_PRELOAD", f"{BUILD}/bin/tests/libdelays.so", prepend=":")
+    computed = subprocess.check_output([sys.executable, "-c", FIRST_STEPS], text=True).splitlines()
+    assert len(computed) == len(set(computed)) == 100 * 8
+
+
 def test_lists_in_other_orders_make_one_training(cluster, caplog):
     orders = [
         ",".join(m.where for m in order) for order in itertools.permutations(cluster.machines)
