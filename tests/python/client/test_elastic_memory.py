@@ -212,7 +212,7 @@ def test_the_command_says_if_the_kernel_has_killed_a_worker(tmp_path, kills):
         mkdir /sys/fs/cgroup/memory
         files="/sys/fs/cgroup/memory.events /sys/fs/cgroup/memory/memory.oom_control"
         echo oom_kill 7 | tee $files
-        worker="echo oom_kill {7 + kills} | tee $files; kill -KILL \\$\\$"
+        worker="sed -i s/7/{7 + kills}/ $files; kill -KILL \\$\\$"
         ! CUDA_VISIBLE_DEVICES= gradfold worker --job job sh -c "$worker"
         """,
     )
